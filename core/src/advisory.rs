@@ -1,7 +1,6 @@
 //! Advisory messages, with which a broker reports its own activity on the `ActiveMQ.Advisory.>` topics.
 //!
-//! An advisory is a non-persistent message without a body. Its properties describe the event, so that
-//! selectors and the clients of every protocol can read it. [`Advisory::from_message`] decodes them.
+//! An advisory is a non-persistent message without a body. The event is described in the message's properties, so that selectors and the clients of every protocol can read it. [`Advisory::from_message`] decodes these properties.
 
 use std::sync::Arc;
 
@@ -20,8 +19,9 @@ pub const CONSUMER_TOPICS: &str = "ActiveMQ.Advisory.Consumer.>";
 /// The `JMSType` of an advisory message.
 pub const MESSAGE_TYPE: &str = "Advisory";
 
-/// The property that holds the id of the message that an advisory is about. ActiveMQ misspells the name, and
-/// existing applications depend on that spelling.
+/// The property that holds the id of the message that an advisory is about.
+///
+/// ActiveMQ misspells the name, and existing applications depend on that spelling.
 const MESSAGE_ID: &str = "orignalMessageId";
 const DESTINATION: &str = "advisoryDestination";
 const EVENT: &str = "advisoryEvent";
@@ -80,8 +80,9 @@ impl AdvisoryTopic {
         })
     }
 
-    /// Splits the name of an advisory topic into its category and the destination that it reports on. Returns
-    /// `None` if the topic does not belong to a particular destination.
+    /// Splits the name of an advisory topic into its category and the destination that it reports on.
+    ///
+    /// Returns `None` if the topic does not belong to a particular destination.
     #[must_use]
     pub fn parse(name: &str) -> Option<(Self, Destination)> {
         let (segment, rest) = name.strip_prefix(TOPIC_PREFIX)?.split_once('.')?;
@@ -230,11 +231,13 @@ pub impl ConsumerDetails {
 }
 
 impl Advisory {
-    /// Decodes an advisory from Corriere or ActiveMQ. Returns `None` for any other message, and for ActiveMQ
-    /// advisories that have no corresponding variant.
+    /// Decodes an advisory from Corriere or ActiveMQ.
+    ///
+    /// Returns `None` for any other message, and for ActiveMQ advisories that have no corresponding variant.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
         message.headers().message_type.as_deref().filter(|name| *name == MESSAGE_TYPE)?;
+
         let text = |name: &str| message.property::<Arc<str>>(name).ok().flatten();
         let flag = |name: &str| message.property::<bool>(name).ok().flatten().unwrap_or(false);
         let destination = || text(DESTINATION)?.parse::<Destination>().ok();
@@ -252,6 +255,7 @@ impl Advisory {
                 is_network: flag("consumerIsNetwork"),
             })
         };
+
         Some(match &*text(EVENT)? {
             "ConnectionOpened" => Self::ConnectionOpened(ConnectionDetails {
                 id: text("connectionId")?,
@@ -307,6 +311,7 @@ pub impl Advisory {
                 properties.set_unchecked(name, value);
             }
         };
+
         set(EVENT, self.event_name().into());
         match self.clone() {
             Self::ConnectionOpened(connection) => {

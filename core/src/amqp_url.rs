@@ -1,7 +1,8 @@
 //! Reads the URLs that RabbitMQ's own clients use.
 
-/// Rewrites `amqp[s]://USER:PASSWORD@HOST/VHOST?OPTIONS` as a `rabbitmq[+ssl]:` URL. The login becomes options, which
-/// errors and logs never quote. Returns `None` for the URL of another broker.
+/// Rewrites `amqp[s]://USER:PASSWORD@HOST/VHOST?OPTIONS` as a `rabbitmq[+ssl]:` URL.
+///
+/// The credentials are moved into options, because errors and logs never quote them there. Returns `None` for the URL of another broker.
 pub(crate) fn normalize(url: &str) -> Option<String> {
     let (scheme, rest) = url.split_once("://")?;
     let scheme = match scheme.to_ascii_lowercase().as_str() {
@@ -12,11 +13,13 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
         }
         _ => return None,
     };
+
     let (login, rest) = match rest.split(['/', '?']).next()?.rfind('@') {
         Some(end) => (&rest[..end], &rest[end + 1..]),
         None => ("", rest),
     };
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
+
     let mut options = Vec::new();
     for option in query.split('&').filter(|option| !option.is_empty()) {
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
@@ -28,7 +31,8 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
             _ => format!("rabbitmq.{option}"),
         });
     }
-    // The login is percent-encoded already, except for what has a meaning only in a query.
+
+    // The credentials are already percent-encoded, except for the characters that are special only in a query.
     let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
     for (name, value) in [("jms.userName", user), ("jms.password", password)] {
@@ -36,5 +40,6 @@ pub(crate) fn normalize(url: &str) -> Option<String> {
             options.push(format!("{name}={value}"));
         }
     }
+
     Some(format!("{scheme}://{address}?{}", options.join("&")))
 }

@@ -8,16 +8,21 @@ use crate::provider::{Cause, CauseKind};
 use crate::redelivery::{RedeliveryPolicy, RetryScope};
 use crate::time::Clock;
 
-/// The memory for the messages that wait in a consumer's process, if their broker cannot delay them.
+/// The memory limit for the messages that wait in a consumer's process because their broker cannot delay them.
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
-/// The minimum size that a waiting message counts as, because of what the provider and its client library keep beside it.
+/// The minimum size with which a waiting message counts towards the memory limit.
+///
+/// It accounts for the state that the provider and its client library keep for each message.
 pub const MIN_WAITING_MESSAGE_BYTES: usize = 1024;
 
-/// How long a delay lasts beyond the expiry of its message. The message would get another attempt if the timer were ahead
-/// of the wall clock.
+/// How long a delay continues after its message has expired.
+///
+/// Without this margin, the message would get another attempt if the timer ran ahead of the wall clock.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
-/// Returns the longest useful delay of `message`. Once it has expired, nothing may wait behind it any more.
+/// Returns the longest useful delay for `message`.
+///
+/// The delay ends shortly after the message expires, because no other message may wait behind an expired message.
 #[must_use]
 pub fn longest_delay(message: &Message) -> Duration {
     match message.headers().expiration {
@@ -67,13 +72,15 @@ impl Attempts {
         Self { failures, has_failed_conversion: false, is_redelivered: false }
     }
 
-    /// Continues the count of a caller that stores it in its own form.
+    /// Restores the count from its parts, for a caller that stores the count in its own format.
     #[must_use]
     pub fn resume(failures: u32, has_failed_conversion: bool, is_redelivered: bool) -> Self {
         Self { failures, has_failed_conversion, is_redelivered }
     }
 
-    /// Returns whether the message has had its one free conversion failure.
+    /// Returns whether the message has already had a conversion failure.
+    ///
+    /// Only the first conversion failure does not count towards the redelivery limit.
     #[must_use]
     pub fn has_failed_conversion(&self) -> bool {
         self.has_failed_conversion
@@ -105,6 +112,7 @@ impl Attempts {
         seed: u64,
     ) -> FailureOutcome {
         let delay_after = |failures| delay.unwrap_or_else(|| policy.delay_with_jitter(failures, seed));
+
         match kind {
             CauseKind::Conversion if !self.has_failed_conversion => {
                 self.has_failed_conversion = true;
@@ -127,7 +135,7 @@ impl Attempts {
 }
 
 impl RedeliveryPolicy {
-    /// Completes the cause of a dead letter with the listener and the dead-letter queue of this policy's consumer.
+    /// Returns `cause` with the listener and the dead-letter queue of this policy's consumer filled in.
     #[must_use]
     pub fn attribute(&self, cause: &Cause) -> Cause {
         Cause {
@@ -137,18 +145,20 @@ impl RedeliveryPolicy {
         }
     }
 
-    /// Returns whether a consumer receives nothing else while a message waits for its redelivery. Every provider
-    /// follows this rule. Otherwise a listener's message holds back only its own group.
+    /// Returns whether a message that waits for its redelivery blocks its whole consumer.
+    ///
+    /// A blocked consumer receives no other messages. If the result is `false`, a listener's message holds back only its own group. Every provider follows this rule.
     #[must_use]
     pub fn blocks_consumer(&self, cause: CauseKind, is_grouped: bool) -> bool {
         if self.non_blocking {
             return false;
         }
-        // Back pressure slows the worker down, because the next message would meet it too. A saga also relies on
-        // that to keep an instance's order while its database is away.
+
+        // Back pressure blocks the worker, because the next message would run into the same back pressure. A saga also relies on this rule to keep the messages of a saga instance in order while its database is unavailable.
         if cause == CauseKind::Resource {
             return true;
         }
+
         match self.scope {
             RetryScope::Consumer => true,
             _ if is_grouped => false,
@@ -159,14 +169,15 @@ impl RedeliveryPolicy {
         }
     }
 
-    /// Returns whether the consumer is a listener that has been promised the order of its ungrouped messages.
+    /// Returns whether the consumer is a listener that is guaranteed to get its ungrouped messages in order.
     #[must_use]
     pub fn orders_ungrouped(&self) -> bool {
         matches!(self.scope, RetryScope::Exclusive | RetryScope::GroupOrConsumer) && !self.non_blocking
     }
 
-    /// Returns the policy that times the retries of one message. A listener that continues meanwhile tries its whole
-    /// backlog during an outage, so ActiveMQ's six seconds would dead-letter all of it.
+    /// Returns the policy that determines the retry delays of one message.
+    ///
+    /// A listener that continues while a message waits will try its whole backlog during an outage. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff.
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
         if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {

@@ -6,8 +6,9 @@ use std::ops::Range;
 
 const MAX_HOST_BYTES: usize = 253;
 
-/// Splits a URL into its address and its options. The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)`
-/// have options of their own, which belong to the address.
+/// Splits a URL into its address and its options.
+///
+/// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` have options of their own, which belong to the address.
 #[must_use]
 pub fn split_options(url: &str) -> (&str, &str) {
     let nested_end = if is_discovery(url) { url.find(')') } else { failover_list(url).map(|list| list.end) };
@@ -40,25 +41,29 @@ pub(crate) fn is_openwire(url: &str) -> bool {
     matches!(transport(url).as_str(), "tcp" | "ssl" | "nio" | "discovery")
 }
 
-/// Returns whether the broker at `url` has a queue as soon as a client names it, so that the client creates none.
+/// Returns whether a queue exists on the broker at `url` as soon as a client names it.
+///
+/// On such a broker, the client never creates queues itself.
 pub(crate) fn has_implicit_destinations(url: &str) -> bool {
     is_openwire(url) || is_database(url) || transport(url) == "vm"
 }
 
-/// Splits the options of `url` into those of the client and those of its provider. A provider's options are named
-/// after its scheme: `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have none. A database URL keeps
-/// the options that it has elsewhere, so its provider gets all but the client's.
+/// Splits the options of `url` into the client's options and the provider's options.
+///
+/// A provider's options are named after its scheme, such as `kafka.*` for `kafka:` and `kafka+ssl:`. Corriere's own transports have no provider options. A database URL keeps its usual option names, so its provider gets every option that does not belong to the client.
 #[must_use]
 pub fn partition_options(url: &str) -> (String, String) {
     let normalized = crate::amqp_url::normalize(url);
     let url = normalized.as_deref().unwrap_or(url);
     let query = split_options(url).1;
+
     // The brokers of a `failover:` URL share the options.
     let first_broker = url.strip_prefix("failover:").unwrap_or(url).trim_start_matches(['/', '(', ' ']);
     let scheme = first_broker.split([':', '+']).next().unwrap_or_default().to_ascii_lowercase();
     if ["vm", "tcp", "ssl", "nio", "auto", "failover", "discovery"].contains(&scheme.as_str()) {
         return (query.to_owned(), String::new());
     }
+
     let prefix = format!("{scheme}.");
     let (provider, client): (Vec<_>, Vec<_>) = query.split('&').partition(|option| {
         if is_database(url) {
@@ -81,14 +86,17 @@ pub(crate) fn without_database_login(url: &str) -> Option<String> {
     if !is_database(url) {
         return None;
     }
+
     let (scheme, rest) = url.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next()?;
     let login = &rest[..authority.rfind('@')?];
     let rest = &rest[authority.rfind('@')? + 1..];
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
-    // The login is percent-encoded already, except for what has a meaning only in a query.
+
+    // The credentials are already percent-encoded, except for the characters that are special only in a query.
     let login = login.replace('&', "%26").replace('+', "%2B").replace('@', "%40");
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
+
     let mut options = Vec::new();
     for (name, value) in [("user=", user), ("password=", password), ("", query)] {
         if !value.is_empty() {
@@ -104,8 +112,9 @@ pub fn is_discovery(url: &str) -> bool {
     url.split_once(':').is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("discovery"))
 }
 
-/// Reduces an untrusted URL to `tcp://HOST:PORT` or `ssl://HOST:PORT`. Returns `None` unless it is the address of
-/// an OpenWire broker. Options are dropped, so the result cannot change a client's settings.
+/// Reduces an untrusted URL to `tcp://HOST:PORT` or `ssl://HOST:PORT`.
+///
+/// Returns `None` unless it is the address of an OpenWire broker. Options are dropped, so the result cannot change a client's settings.
 #[must_use]
 pub fn openwire_url(url: &str) -> Option<String> {
     let (scheme, target) = url.trim().split('?').next()?.split_once("://")?;
@@ -114,12 +123,14 @@ pub fn openwire_url(url: &str) -> Option<String> {
         "ssl" | "nio+ssl" | "auto+ssl" | "auto+nio+ssl" => "ssl",
         _ => return None,
     };
+
     let (host, port) = target.trim_end_matches('/').rsplit_once(':')?;
     let port: NonZeroU16 = port.parse().ok()?;
     if let Some(address) = host.strip_prefix('[') {
         let address: Ipv6Addr = address.strip_suffix(']')?.parse().ok()?;
         return Some(format!("{scheme}://[{address}]:{port}"));
     }
+
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_valid = (1..=MAX_HOST_BYTES).contains(&host.len())
         && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));

@@ -1,6 +1,8 @@
 //! Errors about a Cargo feature of `corriere` that the program was built without.
 
-/// Returns the predicate of an error about something that needs `feature`, with the line for `Cargo.toml`.
+/// Returns the part of an error message that says that `feature` is required.
+///
+/// The text includes the line to add to `Cargo.toml`. The caller supplies the subject of the sentence.
 #[must_use]
 pub fn required(feature: &str) -> String {
     format!(

@@ -1,7 +1,6 @@
 //! A map and a set for lookups by key, where the order of the keys does not matter.
 //!
-//! Each instantiation of a B-tree generates several times as much code as one of these, so B-trees are only for keys
-//! that need order or ranges. Unlike the standard hash tables, these types also suit the broker's state machine:
+//! Each instantiation of a B-tree generates several times as much code as these types do. Use a B-tree only for keys that need ordering or range queries. Unlike the standard hash tables, these types also suit the broker's state machine:
 //!
 //! - The order of iteration depends only on the insertions and removals, so a replay gives the same result. It is
 //!   the order of insertion until something is removed.
@@ -17,8 +16,9 @@ use indexmap::{Equivalent, IndexMap, IndexSet};
 /// The number of entries for which a collection may always keep room.
 const IDLE_CAPACITY: usize = 16;
 
-/// Returns the capacity to which a mostly empty collection should shrink. Without this, one entry that is never
-/// removed would keep the memory of the largest burst allocated.
+/// Returns the capacity to which a mostly empty collection should shrink.
+///
+/// Without this, one entry that is never removed would keep the memory of the largest burst allocated.
 #[inline]
 pub fn reduced_capacity(len: usize, capacity: usize) -> Option<usize> {
     let reduced = IDLE_CAPACITY.max(2 * len);

@@ -1,4 +1,6 @@
-//! Builds and reads dead letters. The broker and every provider use this module, so a dead letter looks the same everywhere.
+//! Builds and reads dead letters.
+//!
+//! A *dead letter* is the copy of a failed message that goes to a dead-letter queue, with properties that describe the failure. The broker and every provider use this module, so a dead letter looks the same everywhere.
 
 use std::str::FromStr;
 
@@ -19,7 +21,7 @@ const MAX_GROUP_CHARS: usize = 200;
 pub const CAUSE: &str = "dlqDeliveryFailureCause";
 /// Name of the property that holds the URI of the destination in which a message has failed.
 pub const ORIGINAL_DESTINATION: &str = "dlqOriginalDestination";
-/// The original expiration has our name and ActiveMQ's.
+/// Names of the properties that hold the original expiration time: Corriere's name and ActiveMQ's name.
 const ORIGINAL_EXPIRATION: [&str; 2] = ["dlqOriginalExpiration", "originalExpiration"];
 const ORIGINAL_TOPIC: &str = "dlqOriginalTopic";
 const ORIGINAL_PARTITION: &str = "dlqOriginalPartition";
@@ -29,17 +31,23 @@ const ORIGINAL_TIMESTAMP: &str = "dlqOriginalTimestamp";
 pub const LISTENER: &str = "dlqListener";
 /// Name of the property that holds the name of the topic subscription in which a message has failed.
 pub const SUBSCRIPTION: &str = "dlqSubscription";
-/// Name of the property that holds the client id of that subscription, if it is durable and not shared.
+/// Name of the property that holds the client id of the subscription in which a message has failed.
+///
+/// It is set only if the subscription is durable and not shared.
 pub const CLIENT_ID: &str = "dlqClientId";
 const CONSUMER_GROUP: &str = "dlqConsumerGroup";
 /// Name of the property that holds the time of the failure, in milliseconds since the Unix epoch.
 pub const TIME: &str = "dlqTime";
-/// Name of the property that tells a letter from a copy of it, on the brokers whose neighbours copy headers.
+/// Name of the property that distinguishes a dead letter from a copy of it.
+///
+/// It is needed on brokers where other tools copy a message's headers.
 pub const QUEUE: &str = "dlqQueue";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
-/// The id of the latest retry in which a letter has failed again, and its failures in that retry. A send does not keep
-/// `JMSXDeliveryCount`.
+/// Name of the property that holds the id of the latest retry in which a dead letter has failed again.
 const RETRY: &str = "dlqRetry";
+/// Name of the property that holds the number of failures in the latest retry of a dead letter.
+///
+/// `JMSXDeliveryCount` cannot hold this number, because a send removes that property.
 const ATTEMPTS: &str = "dlqAttempts";
 
 impl Subscriber {
@@ -59,12 +67,12 @@ impl Subscriber {
         self.subscription.is_some()
     }
 
-    /// Returns the properties of this subscriber's letters.
+    /// Returns the properties that identify this subscriber in its dead letters.
     pub fn properties(&self) -> impl Iterator<Item = (&'static str, &str)> {
         self.parts().into_iter().filter_map(|(name, value)| Some((name, value?)))
     }
 
-    /// Records this subscriber in a letter from [`build`].
+    /// Records this subscriber in a dead letter that [`build`] has created.
     pub fn sign(&self, letter: &mut Message) {
         for (name, value) in self.properties() {
             letter.properties_mut_unchecked().set_unchecked(name, value.into());
@@ -89,7 +97,7 @@ impl Subscriber {
 /// Checks a dead-letter queue that a consumer has named.
 ///
 /// # Errors
-/// Fails unless it is a single queue that outlasts the consumer.
+/// Fails unless `queue` is a single queue that outlasts the consumer.
 pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
     if queue.kind() == DestinationKind::Queue && queue.is_physical() {
         return Ok(());
@@ -98,14 +106,15 @@ pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
     Err(ProviderError::InvalidDestination { destination: queue.to_string(), reason })
 }
 
-/// Returns whether a letter has failed again in its dead-letter queue, `source`, and goes back there.
+/// Returns whether `message` is a dead letter that has failed again in its dead-letter queue `source`, and goes back to the same queue.
 #[must_use]
 pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> bool {
     cause.dead_letter_queue.as_deref() == Some(source) && message.original_destination().is_some()
 }
 
-/// Returns the dead letter of `message`, which has failed `failures` times in `source`. It never expires. The caller sets
-/// its destination. A letter that [returns](is_returning) keeps its origin.
+/// Builds the dead letter for `message`, which has failed `failures` times in `source`.
+///
+/// The dead letter never expires. The caller must set its destination. A dead letter that [returns to the same queue](is_returning) keeps its recorded origin.
 #[must_use]
 pub fn build(
     message: &Message,
@@ -116,6 +125,7 @@ pub fn build(
 ) -> Message {
     let mut letter = message.clone();
     let expiration = letter.headers_mut().expiration.take();
+
     if !is_returning(message, source, cause) {
         // A dead letter that was resent still describes its previous failure.
         remove_failure(&mut letter);
@@ -123,6 +133,7 @@ pub fn build(
     }
     remove_send_instructions(&mut letter);
     set_failure(&mut letter, &cause.text, DELIVERY_COUNT, failures, now);
+
     let properties = letter.properties_mut_unchecked();
     if let Some(listener) = cause.listener.as_deref() {
         properties.set_unchecked(LISTENER, listener.into());
@@ -132,17 +143,20 @@ pub fn build(
             properties.set_unchecked(name, millis(expiration));
         }
     }
+
     letter
 }
 
-/// Records that `letter` has failed `failures` times in the retry with the id `retry`. It keeps its origin.
+/// Records that `letter` has failed `failures` times in the retry with the id `retry`.
+///
+/// The recorded origin of the dead letter does not change.
 pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u32, now: Timestamp) {
     letter.properties_mut_unchecked().remove(DELIVERY_COUNT);
     set_failure(letter, cause, ATTEMPTS, failures, now);
     letter.properties_mut_unchecked().set_unchecked(RETRY, retry.into());
 }
 
-/// Prepares a send of `letter` to the dead-letter queue that it was read from, so that it arrives as intact as it was.
+/// Prepares `letter` to be sent back, intact, to the dead-letter queue that it was read from.
 pub fn prepare_return(letter: &mut Message) {
     // ActiveMQ leaves the send instructions in the dead letters that it makes itself.
     remove_send_instructions(letter);
@@ -192,28 +206,31 @@ fn failure_properties() -> impl Iterator<Item = &'static str> {
     failure.into_iter().chain(consumer).chain(position).chain(ORIGINAL_EXPIRATION)
 }
 
-/// Returns the message that has become `letter`, as its consumer got it from `origin`. It never expires.
+/// Restores the original message from `letter`, in the form in which its consumer received it from `origin`. The restored message never expires.
 #[must_use]
 pub fn restore(letter: &Message, origin: &Destination) -> Message {
     let mut message = letter.clone();
     remove_failure(&mut message);
     message.properties_mut_unchecked().remove(GROUP_FIRST);
     if text(letter, RETRY).is_some() {
-        // The service has sent this letter itself, so a broker may have put its name in the place of the sender's.
+        // The service has sent this dead letter itself, so a broker may have replaced the original sender's user name with the service's user name.
         message.properties_mut_unchecked().remove("JMSXUserID");
     }
+
     message.headers_mut().expiration = None;
     message.headers_mut().destination = Some(origin.clone());
+
     if let Some(copy) = letter.native_record() {
         match original_record(letter, copy) {
             Some(record) => message.set_native_record(record),
             None => set_amqp_sections(&mut message, None),
         }
     }
+
     message
 }
 
-/// Returns the record of which `copy`, the record of `letter`, was made.
+/// Reconstructs the native record of the original message. `copy` is the native record of the dead letter.
 fn original_record(letter: &Message, copy: &NativeRecord) -> Option<NativeRecord> {
     let mut record = NativeRecord::new(
         text(letter, ORIGINAL_TOPIC)?.into(),
@@ -222,6 +239,7 @@ fn original_record(letter: &Message, copy: &NativeRecord) -> Option<NativeRecord
         number(letter, ORIGINAL_TIMESTAMP).map(Timestamp),
         copy.key(),
     );
+
     for (name, value) in copy.headers() {
         if !failure_properties().any(|added| added == name) {
             record.push_header(name, value);
@@ -236,7 +254,7 @@ pub fn cause(letter: &Message) -> &str {
     text(letter, CAUSE).unwrap_or("no cause recorded")
 }
 
-/// Returns the first line of the [`cause`] with its ids masked, which similar failures have in common.
+/// Returns the first line of the [`cause`] with its ids masked. Similar failures produce the same text.
 #[must_use]
 pub fn cause_group(letter: &Message) -> String {
     mask_ids(cause(letter))
@@ -258,7 +276,7 @@ fn text<'a>(letter: &'a Message, name: &str) -> Option<&'a str> {
     letter.properties().get(name)?.as_str()
 }
 
-/// Also reads a number that a broker has turned into text.
+/// Reads a numeric property, even if a broker has converted the number to text.
 fn number<T: FromStr>(letter: &Message, name: &str) -> Option<T> {
     letter.properties().get(name)?.to_string().parse().ok()
 }
@@ -282,6 +300,7 @@ pub fn mask_ids(cause: &str) -> String {
         "status",
     ];
     let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@+".contains(character);
+
     let mut masked = String::new();
     let mut previous = "";
     for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
@@ -292,11 +311,13 @@ pub fn mask_ids(cause: &str) -> String {
         masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
         previous = if word.is_empty() || word == "with" { previous } else { word };
     }
+
     masked.chars().take(MAX_GROUP_CHARS).collect()
 }
 
-/// Removes the properties that a broker has acted on when `message` was sent. It would delay a copy of the message again,
-/// drop it as a duplicate, or let it replace another.
+/// Removes the properties that a broker already acted on when `message` was first sent.
+///
+/// If a copy of the message kept these properties, the broker would delay the copy again, drop it as a duplicate, or let it replace another message.
 pub fn remove_send_instructions(message: &mut Message) {
     for name in [DUPLICATE_ID, REPLACE_KEY, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON] {
         message.properties_mut_unchecked().remove(name);

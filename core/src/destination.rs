@@ -48,8 +48,9 @@ impl DestinationKind {
         }
     }
 
-    /// Splits a string such as `topic://prices` into the destination kind and name. Returns `None` if the
-    /// string does not start with a known scheme.
+    /// Splits a string such as `topic://prices` into the destination kind and name.
+    ///
+    /// Returns `None` if the string does not start with a known scheme.
     #[must_use]
     pub fn split(text: &str) -> Option<(Self, &str)> {
         let mut kinds = Self::ALL.into_iter();
@@ -68,8 +69,7 @@ impl DestinationKind {
 /// The string form is `queue://orders` or `topic://prices`. A bare name denotes a queue. Equality compares
 /// the kind and the name, byte by byte, and ignores options.
 ///
-/// Physical names are never normalised. A name is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`],
-/// has leading or trailing whitespace, or contains a control character or `://`.
+/// The *physical name* is the name without its scheme and options. It is never normalised. A name is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`], has leading or trailing whitespace, or contains a control character or `://`.
 ///
 /// A destination can also refer to several queues or topics:
 ///
@@ -99,8 +99,9 @@ pub struct Destination {
 }
 
 impl Destination {
-    /// Maximum length of a destination name in UTF-8 bytes. A `DLQ.` or `DLQ.topic.` prefix does not count
-    /// towards the limit, so that every destination can have its own dead-letter queue.
+    /// Maximum length of a destination name in UTF-8 bytes.
+    ///
+    /// A `DLQ.` or `DLQ.topic.` prefix does not count towards the limit, so that every destination can have its own dead-letter queue.
     pub const MAXIMUM_NAME_BYTES: usize = 1_024;
 
     /// Creates a queue destination. `name` may include options, as in `orders?consumer.prefetchSize=10`.
@@ -119,8 +120,9 @@ impl Destination {
         Self::new(DestinationKind::Topic, name)
     }
 
-    /// Creates a temporary destination with the given name. Intended for providers: applications use
-    /// [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
+    /// Creates a temporary destination with the given name.
+    ///
+    /// Intended for providers: applications use [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
     ///
     /// # Errors
     /// Fails if the name or an option is invalid.
@@ -132,8 +134,9 @@ impl Destination {
         Self::new(kind, name)
     }
 
-    /// Parses a name with an optional scheme (`queue://`, `topic://`, `temp-queue://` or `temp-topic://`). If
-    /// there is no scheme, `default` determines the destination kind.
+    /// Parses a name with an optional scheme (`queue://`, `topic://`, `temp-queue://` or `temp-topic://`).
+    ///
+    /// If there is no scheme, `default` determines the destination kind.
     ///
     /// # Errors
     /// Fails if the name or an option is invalid.
@@ -146,6 +149,7 @@ impl Destination {
         if let Some(destination) = recent::find(kind, text) {
             return Ok(destination);
         }
+
         let (name, options) =
             text.split_once('?').map_or((text, None), |(name, options)| (name, Some(options)));
         let destination = if name.contains(',') {
@@ -157,6 +161,7 @@ impl Destination {
         if kind.is_temporary() && destination.is_wildcard() {
             return Err(invalid_name(name, "a temporary destination cannot have a wildcard"));
         }
+
         let Some(options) = options else {
             recent::remember(&destination);
             return Ok(destination);
@@ -198,7 +203,9 @@ pub impl Destination {
         Arc::clone(&self.name)
     }
 
-    /// Returns `true` for the `JMSReplyTo` of a received message, and for its clones. A send to it creates nothing.
+    /// Returns `true` if this destination is the `JMSReplyTo` of a received message, or a clone of that header.
+    ///
+    /// A send to a reply address never creates the destination.
     fn is_reply_address(&self) -> bool {
         self.is_reply_address
     }
@@ -214,8 +221,9 @@ pub impl Destination {
         self.options.consumer_prefetch
     }
 
-    /// Returns the `consumer.exclusive` option. An exclusive consumer receives all of a queue's messages
-    /// while the other consumers stand by. Default: `false`.
+    /// Returns the `consumer.exclusive` option.
+    ///
+    /// An exclusive consumer receives all of a queue's messages while the other consumers stand by. Default: `false`.
     fn consumer_exclusive(&self) -> bool {
         self.options.consumer_exclusive.unwrap_or(false)
     }
@@ -226,8 +234,9 @@ pub impl Destination {
         self.options.consumer_priority.unwrap_or(0)
     }
 
-    /// Returns the `consumer.retroactive` option. A retroactive consumer that creates a subscription first
-    /// receives the messages that the topic has retained. Default: `false`.
+    /// Returns the `consumer.retroactive` option.
+    ///
+    /// A retroactive consumer that creates a subscription first receives the messages that the topic has retained. Default: `false`.
     fn consumer_retroactive(&self) -> bool {
         self.options.consumer_retroactive.unwrap_or(false)
     }
@@ -245,7 +254,7 @@ impl FromStr for Destination {
 impl PartialEq for Destination {
     #[inline]
     fn eq(&self, other: &Self) -> bool {
-        // `Arc<str>` compares the bytes even of two clones.
+        // Compare the pointers first, because `Arc<str>` compares the bytes even if both sides are clones.
         self.kind == other.kind && (Arc::ptr_eq(&self.name, &other.name) || self.name == other.name)
     }
 }

@@ -51,6 +51,7 @@ impl DestinationPattern {
                 segment: segment.to_owned(),
             });
         }
+
         Destination::parse(pattern, kind).map(Self).map_err(PatternError::Name)
     }
 
@@ -60,8 +61,9 @@ impl DestinationPattern {
         &self.0
     }
 
-    /// Returns `true` if the pattern matches `destination`. A wildcard or composite destination matches only
-    /// if every queue or topic that it refers to matches. Temporary destinations never match.
+    /// Returns `true` if the pattern matches `destination`.
+    ///
+    /// A wildcard or composite destination matches only if every queue or topic that it refers to matches. Temporary destinations never match.
     #[must_use]
     pub fn matches(&self, destination: &Destination) -> bool {
         if destination.is_composite() {
@@ -76,8 +78,9 @@ impl DestinationPattern {
         self.0.overlaps(destination)
     }
 
-    /// Returns `true` if this pattern is more specific than `other`. Segments are compared from left to
-    /// right. From most to least specific, the order is: literal, end of pattern, `*`, `>`.
+    /// Returns `true` if this pattern is more specific than `other`.
+    ///
+    /// Segments are compared from left to right. From most to least specific, the order is: literal, end of pattern, `*`, `>`.
     #[must_use]
     pub fn is_more_specific_than(&self, other: &Self) -> bool {
         let rank = |segment: Option<&str>| match segment {

@@ -43,7 +43,7 @@ macro_rules! discard_reasons {
     };
 }
 
-// Routine cases log at debug level. So does `evicted`, because flow control warns with more detail.
+// Routine cases log at debug level. `evicted` also logs at debug level, because flow control already logs a more detailed warning.
 discard_reasons! {
     NoSubscriber, "no_subscriber", DEBUG, "no subscription of the topic matched";
     Unroutable, "unroutable", WARN, "no queue is bound to the exchange with this routing key";
@@ -89,11 +89,13 @@ impl DiscardReason {
         TOTALS[self as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Counts `count` messages that were discarded from `destination`, and logs them with the target
-    /// `corriere::discard`. Each reason logs a destination at most once per minute.
+    /// Counts `count` messages that were discarded from `destination`, and logs them with the target `corriere::discard`.
+    ///
+    /// Each reason logs a destination at most once per minute.
     pub fn record(self, destination: impl Display, count: u64) {
         self.count(count);
         let (reason, level, explanation) = self.describe();
+
         // The level of a `tracing` event must be a constant.
         macro_rules! log {
             ($level:expr) => {
@@ -108,6 +110,7 @@ impl DiscardReason {
                 }
             };
         }
+
         match level {
             Level::WARN => log!(Level::WARN),
             Level::INFO => log!(Level::INFO),

@@ -29,7 +29,7 @@ pub enum JmsError {
     TransactionRolledBack {
         /// The failure that caused the rollback.
         reason: String,
-        /// Whether that failure was a full destination, a full broker or a quota, so that a retry may succeed.
+        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If so, a retry may succeed.
         is_full: bool,
     },
     /// The provider does not support a required capability.
@@ -78,8 +78,9 @@ impl From<ProviderError> for JmsError {
 }
 
 impl JmsError {
-    /// Returns `true` if a destination or the broker is full or a quota is used up, whether a send or the commit of its
-    /// transaction reports that.
+    /// Returns `true` if a destination or the broker is full, or if a quota is used up.
+    ///
+    /// The result is the same whether the error comes from the send or from the commit of the send's transaction.
     #[must_use]
     pub fn is_full(&self) -> bool {
         match self {
@@ -89,8 +90,9 @@ impl JmsError {
         }
     }
 
-    /// Returns `true` if waiting can cure this error, because the broker is [full](Self::is_full) or unavailable. Such
-    /// an error does not cost a listener's message a delivery attempt.
+    /// Returns `true` if the broker is [full](Self::is_full) or unavailable, so that the operation may succeed later.
+    ///
+    /// In a listener, such an error does not count as a delivery attempt for the message that is being handled.
     #[must_use]
     pub fn is_back_pressure(&self) -> bool {
         self.is_full() || matches!(self, Self::Provider(error) if error.is_outage())

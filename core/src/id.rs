@@ -80,12 +80,14 @@ connection_scoped_ids! {
     SubscriptionId;
 }
 
-/// The prefix that makes a `JMSMessageID` of an AMQP string id that does not start with `ID:` (AMQP JMS Mapping,
-/// section 3.2.1.1).
+/// The prefix that turns an AMQP string id into a `JMSMessageID`.
+///
+/// It is added if the id does not start with `ID:` (AMQP JMS Mapping, section 3.2.1.1).
 pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
 
-/// The id of one send, consisting of a producer id and a sequence number. It is also the `JMSMessageID`, unless
-/// the message has a [preserved id](crate::Headers::preserved_id).
+/// The id of one send, consisting of a producer id and a sequence number.
+///
+/// It is also the `JMSMessageID`, unless the message has a [preserved id](crate::Headers::preserved_id).
 ///
 /// The string form follows ActiveMQ: `ID:<process>-<random>-<connection>:<session>:<producer>:<sequence>`.
 /// Everything before the last colon identifies the producer.
@@ -110,9 +112,11 @@ pub struct MessageId {
 }
 
 impl MessageId {
-    /// The bit that marks the session number of a resend. The salt follows it, and the low 32 bits are the
-    /// session number of the first send. Clients count their sessions from 1, so they never reach this bit. Unlike a
-    /// property, the mark cannot be set by a sender whose ids the broker assigns, or be copied to another message.
+    /// The bit in a session number that marks a resend.
+    ///
+    /// The bits below it hold the salt, except for the low 32 bits, which hold the session number of the first send. Clients count their sessions from 1, so a real session number never reaches this bit.
+    ///
+    /// The mark is part of the id rather than a property for two reasons. A sender whose ids the broker assigns cannot set the mark, and the mark cannot be copied to another message.
     const RESEND_BIT: u64 = 1 << 62;
 
     /// Creates the id of a producer's send with the number `sequence`.
@@ -140,9 +144,9 @@ impl MessageId {
     }
 }
 
-/// Returns the id under which to repeat the send of `id` if the broker must not see an id twice. The low 30 bits of
-/// `salt` must differ for each repetition. Both sends have the same
-/// [original id](crate::Message::original_id) if `id` has the usual form. Intended for providers.
+/// Returns a new id for repeating the send `id` to a broker that must not see the same id twice.
+///
+/// The low 30 bits of `salt` must differ for each repetition. If `id` has the usual form, both sends have the same [original id](crate::Message::original_id). Intended for providers.
 #[must_use]
 pub fn resend_id(id: &MessageId, salt: u64) -> MessageId {
     let mark = MessageId::RESEND_BIT | ((salt << 32) % MessageId::RESEND_BIT);

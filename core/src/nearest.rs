@@ -9,8 +9,9 @@ const SIMILARITY_THRESHOLD: f64 = 0.8;
 /// expensive.
 const MAX_NAME_BYTES: usize = 128;
 
-/// Returns the candidate most similar to `name`, or `None` if no candidate is close enough. The comparison
-/// ignores a common prefix such as `jms.`, which would make all names look similar.
+/// Returns the candidate most similar to `name`, or `None` if no candidate is close enough.
+///
+/// The comparison ignores a common prefix such as `jms.`, which would make all names look similar.
 #[must_use]
 pub fn nearest<S: AsRef<str>>(name: &str, candidates: impl IntoIterator<Item = S>) -> Option<S> {
     if name.len() > MAX_NAME_BYTES {
@@ -33,15 +34,18 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
         name = rest;
         candidate = candidate_rest;
     }
+
     // A name such as `orders-archive` is not a misspelling of `orders`.
     if name.strip_prefix(candidate).is_some_and(|suffix| suffix.starts_with(['-', '.'])) {
         return 0.0;
     }
+
     let similarity = strsim::jaro_winkler(name, candidate);
     // A single typo is the best match, although it has a low similarity in a short name.
     if name.len() > 2 && strsim::osa_distance(name, candidate) <= 1 {
         return 1.0 + similarity;
     }
+
     // Match `SESSION_TRANSACTED` to `transacted`, and `prefetchSize` to `consumer.prefetchSize`.
     let matches_word = name.split('_').any(|word| candidate.rsplit('.').next() == Some(word));
     if matches_word { similarity.max(0.9) } else { similarity }

@@ -6,13 +6,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::task::Poll;
 
-/// Calls `create` and awaits the returned future. Catches any panic from creating, polling or dropping the
-/// future. This is unwind safe because the future is dropped before this function returns.
+/// Calls `create` and awaits the returned future.
+///
+/// Catches any panic from creating, polling or dropping the future. This is unwind safe because the future is dropped before this function returns.
 ///
 /// # Errors
 /// Returns the panic message if a panic was caught.
 pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Result<F::Output, String> {
     let mut guard = DropGuard(Some(catch_panic_sync(create)?));
+
     let output = std::future::poll_fn(|context| {
         let Some(future) = &mut guard.0 else { return Poll::Pending };
         match catch_panic_sync(|| Pin::new(future).poll(context)) {
@@ -22,6 +24,7 @@ pub async fn catch_panic<F: Future + Unpin>(create: impl FnOnce() -> F) -> Resul
         }
     })
     .await;
+
     guard.drop_future()?;
     output
 }

@@ -11,17 +11,18 @@ use crate::setters::setters;
 use crate::time::Timestamp;
 
 const DEFAULT_DELAY: Duration = Duration::from_secs(1);
-/// The multiplier of the default backoff. Its six delays add up to about six minutes, which outlasts the restart of
-/// another service.
+/// The multiplier of the default exponential backoff.
+///
+/// The six resulting delays add up to about six minutes, which is long enough for another service to restart.
 const BACKOFF_MULTIPLIER: f64 = 3.0;
 const BACKOFF_MAXIMUM_DELAY: Duration = Duration::from_mins(5);
 const BACKOFF_JITTER_PERCENT: u8 = 10;
 
 /// The redelivery policy of a subscription, destination or broker. The broker enforces it.
 ///
-/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart. If a listener continues
-/// while the message waits, and neither `delay` nor `backoff_multiplier` is set, the delays triple instead, from
-/// `initial_delay` up to five minutes.
+/// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart.
+///
+/// A listener that continues with other messages while the failed message waits uses exponential backoff instead, unless `delay` or `backoff_multiplier` is set. The delay then starts at `initial_delay` and triples each time, up to five minutes.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryPolicy {
@@ -32,21 +33,25 @@ pub struct RedeliveryPolicy {
     /// Delay before the second and subsequent redeliveries. Ignored if `backoff_multiplier` is set. Default:
     /// 1 s.
     pub delay: Duration,
-    /// Multiplier for exponential backoff, starting from `initial_delay`. NaN and values below 1 are treated
-    /// as 1. Default: `None` (fixed delay).
+    /// Multiplier for exponential backoff, starting from `initial_delay`.
+    ///
+    /// NaN and values below 1 are treated as 1. Default: `None` (fixed delay).
     pub backoff_multiplier: Option<f64>,
     /// Upper limit for the delay. Default: `None` (unlimited).
     pub maximum_delay: Option<Duration>,
-    /// Maximum variation of each delay in percent, from 0 to 100. Spreads out the redelivery of messages that
-    /// failed together (ActiveMQ's collision avoidance). Default: 0.
+    /// Maximum variation of each delay in percent, from 0 to 100.
+    ///
+    /// Spreads out the redelivery of messages that failed together (ActiveMQ's collision avoidance). Default: 0.
     pub jitter_percent: u8,
     /// Whether later messages may overtake a message that is waiting for redelivery. Default: `false`.
     ///
-    /// In a listener, a message group always keeps its order, and this applies only to ungrouped messages.
+    /// In a listener, a message group always keeps its order, so this setting applies only to messages without a group.
     pub non_blocking: bool,
-    /// The order that the consumer has been promised.
+    /// Determines which messages wait behind a failed message, and thus which order the consumer is guaranteed.
     pub scope: RetryScope,
-    /// Whether `non_blocking` is `false` by choice. Only then does it apply to a listener with several workers.
+    /// Whether `non_blocking` was explicitly set to `false`.
+    ///
+    /// Blocking applies to a listener with several workers only if it was chosen explicitly.
     pub is_blocking_chosen: bool,
     /// Where the delays come from.
     pub delay_origin: DelayOrigin,
@@ -58,17 +63,19 @@ pub struct RedeliveryPolicy {
     pub listener: Option<Arc<str>>,
 }
 
-/// The messages that wait behind a failed one, from the widest set to the narrowest. A listener container chooses it.
+/// Determines which messages wait behind a failed message.
+///
+/// The variants are ordered from the widest scope to the narrowest. A listener container chooses the scope.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RetryScope {
-    /// All messages of the consumer, as in ActiveMQ's client. This applies to every consumer that is not a listener.
+    /// All messages of the consumer wait, as in ActiveMQ's client. This scope applies to every consumer that is not a listener.
     #[default]
     Consumer,
-    /// The message's group. An ungrouped message holds back the consumer, even if it is only postponed.
+    /// The messages of the same group wait. A message without a group holds back the whole consumer, even if the message is only postponed.
     Exclusive,
-    /// The message's group. An ungrouped message holds back the consumer if it has failed.
+    /// The messages of the same group wait. A message without a group holds back the whole consumer if the message has failed.
     GroupOrConsumer,
-    /// The message's group. An ungrouped message holds back nothing, unless blocking has been chosen.
+    /// The messages of the same group wait. A message without a group holds back nothing, unless blocking was chosen explicitly.
     Group,
 }
 
@@ -103,24 +110,27 @@ impl Default for RedeliveryPolicy {
     }
 }
 
-/// Per-subscription or per-destination overrides for a [`RedeliveryPolicy`]. A field that is `None` inherits
-/// its value from the base policy.
+/// Per-subscription or per-destination overrides for a [`RedeliveryPolicy`].
+///
+/// A field that is `None` inherits its value from the base policy.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryOverrides {
-    /// See [`RedeliveryPolicy::maximum_redeliveries`]. `Some(None)` allows unlimited redeliveries.
+    /// The number of redeliveries before a message is dead-lettered.
+    ///
+    /// `Some(None)` allows unlimited redeliveries. See [`RedeliveryPolicy::maximum_redeliveries`].
     pub maximum_redeliveries: Option<Option<u32>>,
-    /// See [`RedeliveryPolicy::initial_delay`].
+    /// The delay before the first redelivery. See [`RedeliveryPolicy::initial_delay`].
     pub initial_delay: Option<Duration>,
-    /// See [`RedeliveryPolicy::delay`].
+    /// The delay before the second and subsequent redeliveries. See [`RedeliveryPolicy::delay`].
     pub delay: Option<Duration>,
-    /// See [`RedeliveryPolicy::backoff_multiplier`].
+    /// The multiplier for exponential backoff. `Some(None)` selects a fixed delay. See [`RedeliveryPolicy::backoff_multiplier`].
     pub backoff_multiplier: Option<Option<f64>>,
-    /// Overrides [`RedeliveryPolicy::maximum_delay`]. `Some(None)` removes the limit.
+    /// The upper limit for the delay. `Some(None)` removes the limit. See [`RedeliveryPolicy::maximum_delay`].
     pub maximum_delay: Option<Option<Duration>>,
-    /// See [`RedeliveryPolicy::jitter_percent`].
+    /// The maximum variation of each delay in percent, from 0 to 100. See [`RedeliveryPolicy::jitter_percent`].
     pub jitter_percent: Option<u8>,
-    /// See [`RedeliveryPolicy::non_blocking`].
+    /// Whether later messages may overtake a message that is waiting for redelivery. See [`RedeliveryPolicy::non_blocking`].
     pub non_blocking: Option<bool>,
     /// Narrows the scope of the base policy.
     #[doc(hidden)]
@@ -144,8 +154,11 @@ impl RedeliveryOverrides {
         with_non_blocking(non_blocking: bool);
     }
 
-    /// Sends the messages that a consumer gives up on to `queue`. Default: the broker's dead-letter queue for their
-    /// destination. Opening the consumer fails unless `queue` is a single queue that is not temporary.
+    /// Sets the dead-letter queue, which receives the messages that the consumer gives up on.
+    ///
+    /// By default, such a message goes to the broker's dead-letter queue for the message's destination.
+    ///
+    /// `queue` must be a single queue that is not temporary. Otherwise, opening the consumer fails.
     #[must_use]
     pub fn with_dead_letter_queue(self, queue: Destination) -> Self {
         Self { dead_letter_queue: Some(Arc::new(queue)), ..self }
@@ -223,18 +236,22 @@ impl RedeliveryPolicy {
         with_non_blocking(non_blocking: bool);
     }
 
-    /// Returns this policy with growing delays, unless the delays after the first one have been configured.
+    /// Returns this policy with the default exponential backoff.
+    ///
+    /// If `delay` or `backoff_multiplier` has been configured, the policy is returned unchanged.
     #[must_use]
     pub fn with_default_backoff(&self) -> Cow<'_, Self> {
-        // Code can also assign the fields directly.
+        // Check the values as well as `delay_origin`, because code can assign the fields directly.
         let has_own_growth = self.delay != DEFAULT_DELAY || self.backoff_multiplier.is_some();
         if self.delay_origin != DelayOrigin::Unset || has_own_growth {
             return Cow::Borrowed(self);
         }
-        // The default's jitter and cap must not shorten a first delay that the user has chosen.
+
+        // The default jitter and the default maximum must not shorten an initial delay that the user has chosen.
         let keeps_jitter =
             self.is_jitter_chosen || self.jitter_percent > 0 || self.initial_delay != DEFAULT_DELAY;
         let default_maximum = BACKOFF_MAXIMUM_DELAY.max(self.initial_delay);
+
         Cow::Owned(Self {
             backoff_multiplier: Some(BACKOFF_MULTIPLIER),
             maximum_delay: self.maximum_delay.or(Some(default_maximum)),
@@ -262,17 +279,19 @@ impl RedeliveryPolicy {
             _ if repeats == 0 => self.initial_delay,
             None => self.delay,
             Some(factor) if !self.initial_delay.is_zero() => multiply(self.initial_delay, factor, repeats),
-            // An immediate first retry cannot grow, so the default's own delays follow it.
+            // An initial delay of zero cannot grow by multiplication. After the immediate first retry, the default backoff therefore starts from `delay`.
             Some(factor) if self.delay_origin == DelayOrigin::DefaultBackoff => {
                 multiply(self.delay, factor, repeats - 1)
             }
             Some(_) => Duration::ZERO,
         };
+
         self.maximum_delay.map_or(delay, |maximum| delay.min(maximum))
     }
 
-    /// Returns the redelivery delay with jitter applied, capped at `maximum_delay`. The jitter is derived
-    /// deterministically from `seed`, so pass a different seed for each message.
+    /// Returns the redelivery delay with jitter applied, capped at `maximum_delay`.
+    ///
+    /// The jitter is derived deterministically from `seed`, so pass a different seed for each message.
     #[must_use]
     pub fn delay_with_jitter(&self, failed_deliveries: u32, seed: u64) -> Duration {
         let delay = self.delay_after(failed_deliveries);
@@ -280,11 +299,13 @@ impl RedeliveryPolicy {
         if max_spread == 0.0 {
             return delay;
         }
+
         let maximum = match self.delay_origin {
-            // A test that advances its clock by the documented delay must get the retry.
+            // Jitter may only shorten a default delay, because a test that advances its clock by the documented delay must get the retry.
             DelayOrigin::DefaultBackoff => delay,
             DelayOrigin::Unset | DelayOrigin::Chosen => self.maximum_delay.unwrap_or(Duration::MAX),
         };
+
         let spread = max_spread * (2.0 * hash_to_fraction(seed, failed_deliveries) - 1.0);
         let delay =
             Duration::try_from_secs_f64(delay.as_secs_f64() * (1.0 + spread)).unwrap_or(Duration::MAX);
@@ -300,7 +321,7 @@ impl RedeliveryPolicy {
     }
 }
 
-/// Multiplies `delay`, which is not zero, by `factor` this many `times`. Saturates on overflow.
+/// Multiplies the non-zero `delay` by `factor` to the power of `times`. Saturates on overflow.
 fn multiply(delay: Duration, factor: f64, times: u32) -> Duration {
     let exponent = i32::try_from(times).unwrap_or(i32::MAX);
     let seconds = delay.as_secs_f64() * factor.max(1.0).powi(exponent);

@@ -63,7 +63,7 @@ impl Version {
         }
     }
 
-    /// Writes an envelope around the XML in `headers`, which may be empty, and `body`.
+    /// Writes an envelope around `headers` and `body`, which are both XML. `headers` may be empty.
     #[must_use]
     pub fn envelope(self, headers: &str, body: &str) -> String {
         let header =
@@ -85,6 +85,7 @@ impl Version {
             (FaultCode::Receiver, Self::V11) => "Server",
             (FaultCode::Receiver, Self::V12) => "Receiver",
         };
+
         let reason = escape(&fault.reason);
         let (mut content, detail) = match self {
             Self::V11 => {
@@ -101,6 +102,7 @@ impl Version {
         if !fault.detail.is_empty() {
             content += &format!("<{detail}>{}</{detail}>", fault.detail);
         }
+
         self.envelope("", &format!("<soap:Fault>{content}</soap:Fault>"))
     }
 }
@@ -143,8 +145,7 @@ impl<'a> Envelope<'a> {
     /// implements.
     ///
     /// # Errors
-    /// Returns the fault for the sender if another header is mandatory, or if the body is missing or has several
-    /// elements.
+    /// Returns the fault for the sender if a mandatory header is not understood, or if the body is missing or has several elements.
     pub fn payload(&self, understood: &[&str]) -> Result<Option<&Element<'a>>, Fault> {
         let soap = self.version.namespace();
         for header in self.headers() {
@@ -159,6 +160,7 @@ impl<'a> Envelope<'a> {
                 return Err(Fault::new(FaultCode::MustUnderstand, reason));
             }
         }
+
         match self.root.child(soap, "Body").map(|body| body.children.as_slice()) {
             None => Err(Fault::new(FaultCode::Sender, "the envelope has no body")),
             Some([]) => Ok(None),

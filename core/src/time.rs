@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// How often a task that depends on the wall clock checks whether that clock has been set.
 const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The smallest change of the wall clock that is followed. Smaller ones may be errors of measurement.
+/// The smallest change of the wall clock that `Clock` follows. A smaller change may be a measurement error.
 const MIN_STEP_MILLIS: u64 = 5;
 /// The smallest change of the wall clock that is logged and counted.
 const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
@@ -19,8 +19,9 @@ const MIN_REPORTED_STEP_MILLIS: u64 = 1_000;
 static SYSTEM: LazyLock<SystemClock> = LazyLock::new(|| SystemClock::new(Instant::now(), system_time()));
 
 thread_local! {
-    /// This thread's latest reading of the system clock, and the end of its millisecond. Converting an `Instant` costs
-    /// twice as much as reading one.
+    /// This thread's latest reading of the system clock, and the instant at which the reading's millisecond ends.
+    ///
+    /// The reading is cached because converting an `Instant` costs twice as much as reading an `Instant`.
     static LATEST: Cell<Option<(Moment, Instant)>> = const { Cell::new(None) };
 }
 
@@ -58,7 +59,9 @@ impl From<SystemTime> for Timestamp {
 }
 
 impl From<Timestamp> for SystemTime {
-    /// Converts to the type that `chrono`, `time` and `jiff` accept. A time after the year 9999 becomes its end.
+    /// Converts a timestamp to a `SystemTime`, which `chrono`, `time` and `jiff` accept.
+    ///
+    /// A time after the year 9999 is clamped to the end of that year.
     fn from(time: Timestamp) -> Self {
         const END_OF_9999_MILLIS: u64 = 253_402_300_799_999;
         UNIX_EPOCH + Duration::from_millis(time.0.min(END_OF_9999_MILLIS))
@@ -71,7 +74,7 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// One reading of a [`Clock`], which converts between its steady time and its wall-clock time.
+/// A reading of a [`Clock`]. Use it to convert between the clock's steady time and its wall-clock time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
     /// The time of [`Clock::steady`].
@@ -112,17 +115,15 @@ impl From<Timestamp> for Moment {
 
 #[inline]
 fn shift(time: Timestamp, millis: i64) -> Timestamp {
-    // The largest value means "never" on both scales.
+    // The largest value means "never", both as a steady time and as a wall-clock time.
     if time.0 == u64::MAX { time } else { Timestamp(time.0.saturating_add_signed(millis)) }
 }
 
 /// The time source for brokers, clients and listener containers. Clones share the same clock.
 ///
-/// Use [`Clock::now`] for timestamps that are stored or sent, and [`Clock::steady`] to measure durations. The two
-/// agree until the machine's clock is set.
+/// Use [`Clock::now`] for timestamps that are stored or sent, and [`Clock::steady`] to measure durations. Both methods return the same time until the machine's clock is adjusted.
 ///
-/// [`Clock::manual`] moves only on [`Clock::advance`], so tests can skip redelivery delays without pausing tokio's
-/// clock.
+/// A clock from [`Clock::manual`] moves only when you call [`Clock::advance`]. Tests can therefore skip redelivery delays without pausing tokio's clock.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
 
@@ -133,7 +134,7 @@ enum Source {
 }
 
 impl Clock {
-    /// Returns the system clock. It logs a warning when the machine's clock steps by a second or more.
+    /// Returns the system clock. It logs a warning when the machine's clock jumps by a second or more.
     #[must_use]
     pub fn system() -> Self {
         Self(Source::System)
@@ -145,7 +146,7 @@ impl Clock {
         Self(Source::Manual(Arc::new(watch::Sender::new(start.into()))))
     }
 
-    /// Returns the wall-clock time, which follows the corrections of the machine's clock in both directions.
+    /// Returns the wall-clock time. When the machine's clock is corrected, this time jumps with it, forwards or backwards.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.moment().wall()
@@ -162,7 +163,7 @@ impl Clock {
         manual.send_modify(|now| now.steady = now.steady.saturating_add(by));
     }
 
-    /// Sets the wall-clock time of a manual clock, as an operator or NTP would. No time passes.
+    /// Sets the wall-clock time of a manual clock, as an operator or NTP would. No time passes, so [`Clock::steady`] does not change.
     ///
     /// # Panics
     /// Panics if called on the system clock.
@@ -173,17 +174,19 @@ impl Clock {
         manual.send_modify(|now| now.skew_millis = difference_millis(time.0, now.steady.0));
     }
 
-    /// Waits until [`Clock::now`] reaches `until`. Notices a step of the clock within a second. Cancel safe.
+    /// Waits until [`Clock::now`] reaches `until`.
+    ///
+    /// If the machine's clock jumps, the wait notices the jump within a second. This method is cancel safe.
     pub async fn sleep_until(&self, until: Timestamp) {
         self.wait(STEP_CHECK_INTERVAL, |now| until.since(now.wall())).await;
     }
 
-    /// Waits until `duration` has elapsed on this clock. Setting the clock has no effect on it. Cancel safe.
+    /// Waits until `duration` has elapsed on this clock. Setting the wall-clock time does not affect the wait. This method is cancel safe.
     pub async fn sleep(&self, duration: Duration) {
         self.sleep_until_steady(self.steady().saturating_add(duration)).await;
     }
 
-    /// Waits until no time is `remaining`. Reads the system clock at least once per `interval`.
+    /// Waits until `remaining` returns zero. Reads the system clock at least once per `interval`.
     async fn wait(&self, interval: Duration, remaining: impl Fn(Moment) -> Duration) {
         match &self.0 {
             Source::System => loop {
@@ -201,8 +204,9 @@ impl Clock {
         }
     }
 
-    /// Returns the time that the wall clock would show if it had not been set since this process started. It never
-    /// goes backwards, and has no meaning in another process.
+    /// Returns a monotonic time for measuring durations.
+    ///
+    /// This is the time that the wall clock would show if it had not been adjusted since this process started. The steady time never goes backwards, and has no meaning in another process.
     #[must_use]
     pub fn steady(&self) -> Timestamp {
         self.moment().steady
@@ -265,7 +269,9 @@ pub impl Clock {
     }
 }
 
-/// Derives both times from the monotonic clock, and reads the wall clock at most once per millisecond.
+/// Derives the steady time and the wall-clock time from the monotonic clock.
+///
+/// The machine's wall clock is read at most once per millisecond.
 struct SystemClock {
     started: Instant,
     /// The wall-clock time at `started`, since 1970.
@@ -294,11 +300,12 @@ impl SystemClock {
         if steady > self.checked_at.load(Ordering::Relaxed) {
             self.checked_at.store(steady, Ordering::Relaxed);
             let known = self.skew_millis.load(Ordering::Relaxed);
-            // The wall clock is read between two steady times, so that a preempted thread does not see a step.
+            // Read the wall clock between two readings of the steady time. Otherwise, a preempted thread would mistake its pause for a clock step.
             let wall = milliseconds(wall());
             let after = milliseconds(self.origin + elapsed()).max(steady);
             self.follow(known, known.clamp(difference_millis(wall, after), difference_millis(wall, steady)));
         }
+
         Moment { steady: Timestamp(steady), skew_millis: self.skew_millis.load(Ordering::Relaxed) }
     }
 
@@ -308,6 +315,7 @@ impl SystemClock {
         if step_millis < MIN_STEP_MILLIS {
             return;
         }
+
         let changed =
             self.skew_millis.compare_exchange(known, measured, Ordering::Relaxed, Ordering::Relaxed);
         if changed.is_ok() && step_millis >= MIN_REPORTED_STEP_MILLIS {

@@ -108,6 +108,7 @@ pub fn read_options<T>(
             let nearest = nearest(name, known.iter().map(|option| option.name));
             return Err(UrlOptionError::Unknown { url, option, nearest });
         };
+
         let reject = |value: &str, expected| UrlOptionError::Value {
             url: url.to_owned(),
             option: option.name,
@@ -117,11 +118,13 @@ pub fn read_options<T>(
         let decoded =
             decode(value).ok_or_else(|| reject(value, "UTF-8 text, with a literal `%` escaped as `%25`"))?;
         (option.set)(target, &decoded).map_err(|expected| reject(&decoded, expected))?;
+
         if seen.contains(&option.name) {
             return Err(UrlOptionError::Duplicate { url: url.to_owned(), option: option.name });
         }
         seen.push(option.name);
     }
+
     Ok(())
 }
 

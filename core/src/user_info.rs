@@ -1,5 +1,6 @@
-//! Redacts the credentials in URLs such as `tcp://user:password@host:1`. Corriere rejects such URLs, and the
-//! error message must not leak the password.
+//! Redacts the credentials in URLs such as `tcp://user:password@host:1`.
+//!
+//! Corriere rejects such URLs, and the error message must not leak the password.
 
 /// Replaces the user info in `url` with `***` and removes the query. Returns `None` if there is no user info.
 ///
@@ -18,8 +19,9 @@ pub fn redact_user_info(url: &str) -> Option<String> {
     Some(redacted.join("://"))
 }
 
-/// Redacts the credentials in one part of a URL that was split at `://`. Part 0 is normally the scheme, but
-/// can contain credentials if the URL has no `://`.
+/// Redacts the credentials in one part of a URL that was split at `://`.
+///
+/// Part 0 is normally the scheme, but can contain credentials if the URL has no `://`.
 fn redact_part((index, part): (usize, &str)) -> String {
     let Some((user_info, rest)) = part.rsplit_once('@') else { return part.to_owned() };
     let scheme = user_info.split_once(':').filter(|_| index == 0).map(|(scheme, _)| format!("{scheme}:"));

@@ -3,7 +3,7 @@
 use crate::internal::DestinationRoutingInternals;
 use crate::{Destination, DestinationKind, DestinationPattern};
 
-/// What precedes the topic in the name of a consumer queue, unless another prefix is configured.
+/// The default prefix that precedes the topic name in the name of a consumer queue.
 pub const DEFAULT_PREFIX: &str = "Consumer.*.";
 
 /// A set of topics whose messages the broker copies to the queues named `prefix` + topic.
@@ -33,6 +33,7 @@ impl VirtualTopics {
         if queue.is_topic() || queue.is_temporary() || queue.is_composite() {
             return None;
         }
+
         let mut rest = queue.name();
         for expected in self.prefix.split_terminator('.') {
             if rest.split('.').next() == Some(">") {
@@ -44,10 +45,11 @@ impl VirtualTopics {
             }
             rest = tail;
         }
+
         Destination::topic(&intersection(rest, self.topics.as_destination().name())?).ok()
     }
 
-    /// Returns the start of the name of a consumer queue, such as `Consumer.billing.`, unless it has a wildcard.
+    /// Returns the prefix of a consumer queue's name, such as `Consumer.billing.`. Returns `None` if the prefix contains a wildcard.
     #[must_use]
     pub fn group_of<'a>(&self, queue: &'a Destination) -> Option<&'a str> {
         self.topic_of(queue)?;
@@ -83,12 +85,14 @@ pub fn consumer_queues(configured: &[VirtualTopics], topic: &Destination) -> Vec
     if topic.kind() != DestinationKind::Topic {
         return Vec::new();
     }
+
     let matching = configured.iter().filter(|it| it.topics.overlaps(topic));
     let mut prefixes: Vec<&str> = matching.map(|it| it.prefix.as_str()).collect();
     let has_default_name = topic.is_wildcard() || topic.name().starts_with("VirtualTopic.");
     if has_default_name && !prefixes.contains(&DEFAULT_PREFIX) {
         prefixes.push(DEFAULT_PREFIX);
     }
+
     let queues =
         prefixes.into_iter().filter_map(|it| Destination::queue(&format!("{it}{}", topic.name())).ok());
     queues.filter(|queue| topic_of(configured, queue).is_some_and(|it| it.overlaps(topic))).collect()
@@ -100,6 +104,7 @@ pub fn intersection(left: &str, right: &str) -> Option<String> {
     let mut left = left.split('.');
     let mut right = right.split('.');
     let mut segments: Vec<&str> = Vec::new();
+
     loop {
         match (left.next(), right.next()) {
             (None, None) => break,
@@ -116,6 +121,7 @@ pub fn intersection(left: &str, right: &str) -> Option<String> {
             _ => return None,
         }
     }
+
     Some(segments.join("."))
 }
 

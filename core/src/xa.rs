@@ -11,8 +11,9 @@ pub enum Vote {
     ReadOnly,
 }
 
-/// The code that tells a transaction manager how to proceed after an error. Casting a variant to `i32`
-/// yields the corresponding `XAException.errorCode`.
+/// The code that tells a transaction manager how to proceed after an error.
+///
+/// Casting a variant to `i32` yields the corresponding `XAException.errorCode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[repr(i32)]

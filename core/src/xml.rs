@@ -52,7 +52,7 @@ pub struct Element<'a> {
     source: &'a str,
     /// The offset in `source` at which the name ends.
     name_end: usize,
-    /// The declarations that apply to the element. Those from `inherited` on are its own.
+    /// The namespace declarations that apply to the element. The declarations from the index `inherited` onwards are the element's own.
     scope: Scope,
     inherited: usize,
 }
@@ -97,6 +97,7 @@ impl<'a> Element<'a> {
             if index == MAX_ATTRIBUTES {
                 return Err(invalid(format!("an element has more than {MAX_ATTRIBUTES} attributes")));
             }
+
             let attribute = attribute.map_err(invalid)?;
             let key = attribute.key.into_inner();
             let value = attribute.normalized_value(XmlVersion::Implicit1_0).map_err(invalid)?;
@@ -105,6 +106,7 @@ impl<'a> Element<'a> {
             if !before.ends_with(is_space) || attribute.value.contains('<') || !is_text(&value) {
                 return Err(invalid(format!("attribute `{key}` is malformed")));
             }
+
             match split_name(key)? {
                 ("", "xmlns") => declared.push(("".into(), Arc::from(&*value))),
                 ("xmlns", prefix) if value.is_empty() => {
@@ -114,21 +116,24 @@ impl<'a> Element<'a> {
                 (prefix, name) => named.push((prefix, name, value.into_owned())),
             }
         }
+
         let scope = extend_scope(outer, &declared)?;
         let mut attributes = Vec::<(Arc<str>, String, String)>::new();
         for (prefix, name, value) in named {
             let namespace = if prefix.is_empty() { Arc::default() } else { resolve(&scope, prefix)? };
-            // quick-xml compares the prefixes, two of which can stand for one namespace.
+            // quick-xml compares only the prefixes, but two different prefixes can stand for the same namespace.
             if attributes.iter().any(|(other, known, _)| known == name && *other == namespace) {
                 return Err(invalid(format!("attribute `{name}` is repeated")));
             }
             attributes.push((namespace, name.to_owned(), value));
         }
+
         let name_end = 1 + tag.name().into_inner().len();
         let (prefix, name) = split_name(source.get(1..name_end).unwrap_or_default())?;
         if prefix == "xml" {
             return Err(invalid("an element has the reserved prefix `xml`"));
         }
+
         Ok(Self {
             namespace: resolve(&scope, prefix)?,
             name,
@@ -147,6 +152,7 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
     if declared.is_empty() {
         return Ok(Arc::clone(outer));
     }
+
     for (prefix, namespace) in declared {
         let prefix = &**prefix;
         let namespace = &**namespace;
@@ -157,6 +163,7 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
             return Err(invalid("a declaration has a reserved prefix or namespace"));
         }
     }
+
     let inherited = outer.iter().filter(|(prefix, _)| !declared.iter().any(|(own, _)| own == prefix));
     let scope: Scope = inherited.chain(declared).cloned().collect();
     let bytes: usize = scope.iter().map(|(prefix, namespace)| prefix.len() + namespace.len()).sum();
@@ -165,6 +172,7 @@ fn extend_scope(outer: &Scope, declared: &[(Arc<str>, Arc<str>)]) -> Result<Scop
             "namespaces exceed the limit of {MAX_NAMESPACES} declarations or {MAX_NAMESPACE_BYTES} bytes"
         )));
     }
+
     Ok(scope)
 }
 
@@ -263,15 +271,18 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
     if !is_text(document) {
         return Err(invalid("the document contains a control character"));
     }
+
     // The reader would skip a byte order mark without counting it in its positions.
     let document = document.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(document);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().check_comments = true;
+
     let mut open = Vec::<Element<'_>>::new();
     let mut root = None;
     let mut nodes = 0;
     let no_namespaces = Scope::default();
+
     loop {
         let start = reader.buffer_position() as usize;
         let text = match reader.read_event().map_err(invalid)? {
@@ -318,6 +329,7 @@ pub fn parse(document: &str, levels: usize) -> Result<Element<'_>, XmlError> {
             Event::DocType(_) => return Err(invalid("a DTD is not allowed")),
             Event::Eof => return root.ok_or_else(|| invalid("the document is incomplete")),
         };
+
         let is_kept = open.len() < levels;
         match open.last_mut() {
             Some(element) if is_kept => element.text += &text,

@@ -1,13 +1,8 @@
-//! Tells a connection that waits for its statement from one that is dead.
+//! Distinguishes a dead connection from a connection that is still waiting for its statement.
 //!
-//! A server does not notice a closed socket while a statement runs or waits for a lock. A pool that
-//! replaced such a connection would add a session each time that a caller gives up. The statement
-//! cannot be cancelled either: the driver has no such request, and a pooler hides which session
-//! runs it. So the connection keeps its place in the pool until it answers.
+//! A database server does not notice a closed socket while a statement is running or waiting for a lock. If a pool replaced such a connection, the server would gain another session each time that a caller gives up. The statement cannot be cancelled either, because the driver has no cancel request and a pooler hides which session runs the statement. The connection therefore keeps its place in the pool until it answers.
 //!
-//! A dead connection never answers. It loses its place after a failover, or when the server runs no
-//! statement that is old enough to be this connection's. Each statement accounts for only one
-//! connection, so that somebody's long query cannot keep a whole pool of dead ones.
+//! A dead connection never answers, so the pool asks the server which statements are running. This is called an *inquiry*. A silent connection loses its place if no running statement is old enough to belong to it. The connection also loses its place after a failover. Each statement is matched to only one connection, so that an unrelated long query cannot keep a whole pool of dead connections in place.
 
 use std::fmt;
 use std::pin::Pin;
@@ -19,23 +14,25 @@ use tokio::time::{sleep, timeout};
 
 use crate::dialect::Dialect;
 
-/// How long a connection is silent before the server is asked, and the time between two inquiries.
+/// How long a connection must be silent before the first inquiry. This is also the time between two inquiries.
 const INQUIRY_INTERVAL: Duration = Duration::from_secs(3);
 const INQUIRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long all silent connections share the result of one inquiry. It is shorter than
-/// `INQUIRY_INTERVAL`, so that no connection uses a result twice.
+/// How long all silent connections share the result of one inquiry.
+///
+/// It is shorter than `INQUIRY_INTERVAL`, so that no connection uses a result twice.
 const INQUIRY_VALIDITY: Duration = Duration::from_secs(2);
 /// How long a statement may take to reach the server.
 const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
 
-/// The ages of the user's running statements, in milliseconds. Any user may read them.
-/// A session counts as idle if it waits for a lock while it describes a prepared statement.
+/// The PostgreSQL query for the ages of the user's running statements, in milliseconds.
+///
+/// Any user may run this query. It includes sessions that wait for a lock, because the server reports such a session as idle while it describes a prepared statement.
 const POSTGRES_AGES: &str = "\
     SELECT (EXTRACT(EPOCH FROM now() - COALESCE(query_start, backend_start)) * 1000)::bigint \
     FROM pg_catalog.pg_stat_activity \
     WHERE (state = 'active' OR wait_event_type = 'Lock') AND backend_type = 'client backend' \
     AND datname = current_database() AND usename = session_user";
-/// The same ages on MySQL, whose whole seconds are rounded up.
+/// The MySQL query for the ages of the running statements, in milliseconds. MySQL reports whole seconds, so the query rounds up.
 const MYSQL_AGES: &str = "\
     SELECT CAST(COALESCE(TIME + 1, 0) * 1000 AS SIGNED) FROM information_schema.PROCESSLIST \
     WHERE COMMAND IN ('Query', 'Prepare', 'Execute') AND DB = DATABASE() AND ID <> CONNECTION_ID()";
@@ -43,28 +40,29 @@ const MYSQL_AGES: &str = "\
 /// Finds the ages of the running statements, or `None` if the server cannot be asked.
 type Inquiry = Pin<Box<dyn Future<Output = Option<Vec<Duration>>> + Send>>;
 
-/// What the pools of one database know about the statements that its server still runs.
+/// Tracks the statements that a database server is still running, for all pools of that database.
 pub struct ServerActivity {
     dialect: Dialect,
     inquire: Box<dyn Fn() -> Inquiry + Send + Sync>,
-    /// The lock is held during an inquiry, so that all inquiries together need one connection.
+    /// The result of the latest inquiry. The lock is held during an inquiry, so that inquiries never need more than one connection.
     last_inquiry: Mutex<Option<InquiryResult>>,
-    /// The connections that were open at this time are not waited for.
+    /// The cutoff for waiting. Nobody waits for a connection that was already open at this time.
     given_up_at: watch::Sender<Option<Instant>>,
 }
 
 struct InquiryResult {
     asked_at: Instant,
     received_at: Instant,
-    /// The ages of the statements that account for no connection yet, youngest first. It is `None`
-    /// if the server could not be asked.
+    /// The ages of the statements that have not been matched to a connection yet, youngest first. `None` if the server could not be asked.
     unmatched_ages: Option<Vec<Duration>>,
 }
 
 impl InquiryResult {
-    /// Returns whether a statement that has `begun_by` a time may still run, and matches it.
+    /// Returns whether a statement that began no later than `begun_by` may still be running.
+    ///
+    /// If a running statement is old enough, it is removed from the list, so that it cannot match another connection.
     fn match_statement(&mut self, begun_by: Instant) -> bool {
-        // A server or a pooler that cannot be asked may be full, and needs no more sessions.
+        // If the server or pooler cannot be asked, it may be full. Keep waiting, because replacing the connection would add another session.
         let Some(ages) = &mut self.unmatched_ages else { return true };
         let Some(min_age) = self.asked_at.checked_duration_since(begun_by) else { return true };
 
@@ -76,8 +74,9 @@ impl InquiryResult {
 }
 
 impl ServerActivity {
-    /// Creates the value without connecting. Each inquiry calls `connect`, because all connections
-    /// of a pool may be waiting.
+    /// Creates the tracker without connecting.
+    ///
+    /// Each inquiry opens its own connection with `connect`, because all connections of a pool may be waiting.
     pub fn new<DB, F>(dialect: Dialect, connect: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         DB: Database,
@@ -109,6 +108,7 @@ impl ServerActivity {
                 Some(ages)
             })
         };
+
         Self {
             dialect,
             inquire: Box::new(inquire),
@@ -117,13 +117,14 @@ impl ServerActivity {
         }
     }
 
-    /// Returns whether a statement can outlast its connection, which it cannot on SQLite.
+    /// Returns whether the database has a server, on which a statement can outlast its connection. SQLite has no server.
     pub(crate) fn has_server(&self) -> bool {
         self.dialect != Dialect::Sqlite
     }
 
-    /// Waits for the `answer` of a connection that was open at `open_at`. Returns `None` once the
-    /// server cannot be working on that answer. Cancel safe.
+    /// Waits for `answer` from a connection that was open at the time `open_at`.
+    ///
+    /// Returns `None` once it is clear that the server is not working on the answer. This method is cancel safe.
     pub async fn wait_for<T>(&self, open_at: Instant, answer: impl Future<Output = T>) -> Option<T> {
         let begun_by = Instant::now() + MAX_TRANSIT_TIME;
         let ended = async {

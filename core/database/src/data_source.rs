@@ -24,20 +24,23 @@ use crate::url_options::adapt;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const SQLITE_BUSY: &str = "5";
 
-/// The first statement on each connection to MySQL. If the server's default is off, single statements would never commit.
+/// The first statement on each connection to MySQL.
+///
+/// It turns autocommit on, because single statements would never commit on a server where autocommit is off by default.
 pub const MYSQL_SETUP: &str = "SET autocommit = 1";
 /// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every commit.
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
 
-/// A validated database URL, from which connections and pools are created. The `Display` and `Debug` output
-/// omits the credentials and the URL options.
+/// A validated database URL, from which connections and pools are created.
+///
+/// The `Display` and `Debug` output omits the credentials and the URL options.
 #[derive(Clone)]
 pub struct DataSource {
     options: AnyConnectOptions,
     dialect: Dialect,
     namespace: Namespace,
-    /// How the options differ from those of the given URL.
+    /// A description of how the driver's options differ from the options in the given URL.
     changes: String,
     rotation: Arc<OnceLock<Weak<Rotation>>>,
     /// Whether SQLite pools suspend each caller once. See [`Self::suspending`].
@@ -52,15 +55,18 @@ impl DataSource {
     /// Fails if the URL is invalid, or if the Cargo feature for the database is not enabled.
     pub fn from_url(url: &str) -> Result<Self, SqlError> {
         const HINT: &str = "percent-encode special characters in the user name and password";
+
         let dialect = Dialect::from_url(url)?;
         if dialect == Dialect::Sqlite && has_slash_before_drive(url) {
             let reason = "put no slash before a drive letter, as in `sqlite:C:/data/shop.db`";
             return Err(SqlError::InvalidUrl(reason.to_owned()));
         }
+
         let mut options: AnyConnectOptions =
             url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
         let parsed = &mut options.database_url;
         let mut changes = String::new();
+
         if dialect == Dialect::Sqlite {
             if url.contains(":memory:") || url.contains("mode=memory") || sqlite_path(url).is_empty() {
                 return Err(SqlError::InvalidUrl("SQLite needs a file, such as `sqlite:shop.db`".to_owned()));
@@ -85,6 +91,7 @@ impl DataSource {
             parsed.query_pairs_mut().clear().extend_pairs(adapted.options);
             changes = adapted.changes.join("; ");
         }
+
         sqlx::any::install_default_drivers();
         // The statements of the message store are too long to log.
         let options = options.disable_statement_logging();
@@ -98,18 +105,21 @@ impl DataSource {
         })
     }
 
-    /// Like [`Self::from_url`], for an application's database. On PostgreSQL, our tables then have a schema of their own,
-    /// and the URL can have the options `postgres.*`, which the provider checks.
+    /// Like [`Self::from_url`], but for an application's database.
+    ///
+    /// On PostgreSQL, Corriere's tables are then placed in their own schema. The URL may also have `postgres.*` options, which the provider validates.
     pub fn of_application(url: &str) -> Result<Self, SqlError> {
         if Dialect::from_url(url)? != Dialect::Postgres {
             return Self::from_url(url);
         }
+
         let (location, query) = url.split_once('?').unwrap_or((url, ""));
         let (own, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("postgres."));
         let namespace = match own.iter().rev().find_map(|option| option.strip_prefix("postgres.schema=")) {
             Some(schema) => Namespace::postgres(schema)?,
             None => Namespace::default_for(Dialect::Postgres),
         };
+
         Ok(Self { namespace, ..Self::from_url(&format!("{location}?{}", others.join("&")))? })
     }
 
@@ -125,7 +135,7 @@ impl DataSource {
         self.options.database_url.as_str()
     }
 
-    /// Logs the options that the driver does not get, once for each database.
+    /// Warns about the URL options that are not passed to the driver. The warning is logged once for each database.
     pub fn warn_about_options(&self) {
         static WARNED: Mutex<Vec<String>> = Mutex::new(Vec::new());
         let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -136,8 +146,9 @@ impl DataSource {
         }
     }
 
-    /// Returns a handle that changes the login of the connections and pools that are opened from now on, also by clones.
-    /// Call it only once.
+    /// Returns a handle for rotating the credentials.
+    ///
+    /// The handle affects the connections and pools that this data source or its clones open from now on. Call this method only once.
     #[must_use]
     pub fn begin_rotation(&self) -> Arc<Rotation> {
         let rotation = Arc::new(Rotation::new(self.options.clone()));
@@ -160,20 +171,24 @@ impl DataSource {
         self.open().await.map_err(self.error("connect to"))
     }
 
-    /// Like [`Self::connect`], but on PostgreSQL each statement gets a new snapshot even if the role's default differs.
+    /// Like [`Self::connect`], but uses the isolation level `READ COMMITTED` on PostgreSQL.
+    ///
+    /// Each statement then gets a new snapshot, even if the role has a different default level.
     pub async fn connect_read_committed(&self) -> sqlx::Result<AnyConnection> {
         let mut connection = self.open().await?;
         let is_stricter = "SELECT 1 WHERE current_setting('transaction_isolation') <> 'read committed'";
         if self.dialect != Dialect::Postgres || connection.fetch_optional(is_stricter).await?.is_none() {
             return Ok(connection);
         }
+
         _ = connection.close().await;
-        // A `SET` would reach the other clients of a pooler. A pooler may refuse this option, and conflicts are then retried.
+        // Use a connection option, because a `SET` would also affect the other clients of a pooler. A pooler may refuse the option. In that case, the connection keeps the stricter level, and conflicts are retried.
         let mut options = self.current_options();
         options
             .database_url
             .query_pairs_mut()
             .append_pair("options[default_transaction_isolation]", "read committed");
+
         match options.connect().await {
             Err(sqlx::Error::Database(_)) => self.open().await,
             result => result,
@@ -186,6 +201,7 @@ impl DataSource {
 
     async fn open(&self) -> sqlx::Result<AnyConnection> {
         self.warn_about_options();
+
         let connect = async {
             if self.dialect != Dialect::Sqlite {
                 let mut connection = self.current_options().connect().await?;
@@ -194,14 +210,17 @@ impl DataSource {
                 }
                 return Ok(connection);
             }
+
             if let Some(directory) = self.sqlite_file().parent() {
                 let mut builder = fs::DirBuilder::new();
                 #[cfg(unix)]
                 std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
                 builder.recursive(true).create(directory)?;
             }
+
             let mut connection = self.options.connect().await?;
             self.protect_new_file();
+
             loop {
                 match connection.execute(SQLITE_SETUP).await {
                     // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
@@ -212,17 +231,19 @@ impl DataSource {
                 }
             }
         };
+
         let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
         result.unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
     }
 
-    /// Opens a connection to a server with the driver `DB`, and the login that the pools have at this moment.
+    /// Opens a connection to a server with the driver `DB`. The connection uses the same credentials as the pools currently do.
     pub async fn connect_with<DB: Database>(&self) -> sqlx::Result<DB::Connection> {
         DB::Connection::connect(self.current_options().database_url.as_str()).await
     }
 
-    /// Makes a SQLite file that the driver has just created private. Call this before the first statement, because
-    /// SQLite gives the write-ahead log the mode of the database.
+    /// Restricts a SQLite file that the driver has just created to its owner.
+    ///
+    /// Call this method before the first statement, because SQLite gives the write-ahead log the same permissions as the database file.
     fn protect_new_file(&self) {
         #[cfg(unix)]
         if let Some(path) = self.sqlite_files().first()
@@ -245,6 +266,7 @@ impl DataSource {
         if self.dialect != Dialect::Sqlite {
             return Vec::new();
         }
+
         let path = self.sqlite_file();
         let (Ok(database), Ok(resolved)) = (std::path::absolute(&path), fs::canonicalize(&path)) else {
             return Vec::new();
@@ -254,8 +276,9 @@ impl DataSource {
         vec![database, sibling("-wal"), sibling("-shm")]
     }
 
-    /// Returns a source whose SQLite pools suspend each caller once. The test kit crashes a handler where it suspends, and
-    /// SQLite, unlike a server, often answers before its caller has to wait.
+    /// Returns a data source whose SQLite pools suspend each caller once.
+    ///
+    /// The test kit simulates crashes at the points where a handler suspends. Unlike a database server, SQLite often answers before its caller has to suspend.
     #[must_use]
     pub fn suspending(&self) -> Self {
         Self { is_suspending: self.dialect == Dialect::Sqlite, ..self.clone() }
@@ -284,6 +307,7 @@ impl DataSource {
                 })
             });
         }
+
         // A pool calls this hook only for a connection that is not new.
         if self.is_suspending {
             options = options.test_before_acquire(false).before_acquire(|_, _| {
@@ -293,6 +317,7 @@ impl DataSource {
                 })
             });
         }
+
         let pool = options.connect_lazy(self.driver_url()).map_err(self.error("connect to"))?;
         if let Some(rotation) = self.rotation() {
             rotation.add(pool.clone()).map_err(self.error("connect to"))?;
@@ -307,8 +332,9 @@ impl DataSource {
     }
 }
 
-/// Suspends the caller once. Unlike Tokio's `yield_now`, this function wakes the caller before it can be polled again. The
-/// test kit counts the wakeups.
+/// Suspends the caller once.
+///
+/// The test kit counts wakeups, so this function wakes the caller before the caller can be polled again. Tokio's `yield_now` does not do that.
 async fn suspend() {
     let mut has_suspended = false;
     poll_fn(|context| {
@@ -327,8 +353,9 @@ fn sqlite_path(url: &str) -> &str {
     path.split_once('?').map_or(path, |(path, _)| path)
 }
 
-/// Detects `sqlite://C:/shop.db`, in which the URL parser takes the drive for a host. The database would silently
-/// be created in a directory named `C`.
+/// Detects `sqlite://C:/shop.db`, in which the URL parser takes the drive for a host.
+///
+/// The database would silently be created in a directory named `C`.
 fn has_slash_before_drive(url: &str) -> bool {
     let Some(path) = url.strip_prefix("sqlite:/") else { return false };
     matches!(path.trim_start_matches('/').as_bytes(), [drive, b':', ..] if drive.is_ascii_alphabetic())

@@ -10,7 +10,7 @@ use crate::error::SqlError;
 
 /// A supported database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// Exhaustive, so that the compiler finds each statement in the outbox and the SQL store that a new database needs.
+// This enum is exhaustive on purpose. When a database is added, the compiler finds each statement in the outbox and the SQL store that must be written for it.
 pub enum Dialect {
     /// PostgreSQL, selected by a `postgres://` URL.
     Postgres,
@@ -45,6 +45,7 @@ impl Dialect {
                 "INTEGER PRIMARY KEY AUTOINCREMENT",
             ],
         };
+
         for (token, replacement) in
             ["{now}", "{blob}", "{text}", "{key}", "{serial}"].into_iter().zip(replacements)
         {

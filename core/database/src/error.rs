@@ -41,7 +41,7 @@ pub enum SqlError {
         /// The database URL without credentials and options.
         database: String,
     },
-    /// A later release of Corriere has changed the tables in a way that this one cannot follow.
+    /// A later release of Corriere has changed the tables in a way that is incompatible with this release.
     #[error(
         "the {component} tables in database `{database}` have schema version {found}, which a program \
          of schema version {supported} can no longer use; upgrade Corriere"
@@ -58,7 +58,9 @@ pub enum SqlError {
     },
 }
 
-/// Returns the end of a message that names the setting of a PostgreSQL pooler that has caused `error`, or else nothing.
+/// Returns advice to append to an error message if a setting of a PostgreSQL pooler has caused `error`.
+///
+/// The advice names the setting. For any other error, the result is empty.
 #[must_use]
 pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
     let Some(error) = error.as_database_error() else { return "" };
@@ -75,7 +77,9 @@ pub fn pooler_advice(error: &sqlx::Error) -> &'static str {
     }
 }
 
-/// Returns whether a statement has failed because the server is read-only. MySQL has no code of its own for that.
+/// Returns whether a statement has failed because the server is read-only.
+///
+/// MySQL has no specific error code for this case, so the error message is checked too.
 #[must_use]
 pub fn is_read_only(error: &sqlx::Error) -> bool {
     let Some(error) = error.as_database_error() else { return false };
@@ -90,10 +94,12 @@ pub fn is_shutdown(error: &sqlx::Error) -> bool {
         || error.message().contains("Server shutdown in progress")
 }
 
-/// Returns whether the server is away, has no free connection or is read-only, so that waiting may cure `error`.
+/// Returns whether `error` may go away by waiting. This is the case if the server is unreachable, has no free connection or is read-only.
 #[must_use]
 pub fn is_unavailable(error: &sqlx::Error) -> bool {
-    /// The texts with which MySQL, MariaDB and PgBouncer report that they have no free connection. Their codes are too general.
+    /// The messages with which MySQL, MariaDB and PgBouncer report that they have no free connection.
+    ///
+    /// The messages are compared because the error codes are too general.
     const FULL: [&str; 3] = ["Too many connections", "max_user_connections", "no more connections allowed"];
     match error {
         // These kinds mean a certificate that is missing, unreadable or rejected.

@@ -1,4 +1,4 @@
-//! Says where in a database Corriere's tables are.
+//! The location of Corriere's tables within a database.
 
 use std::sync::Arc;
 
@@ -8,17 +8,19 @@ use crate::dialect::Dialect;
 use crate::error::SqlError;
 use crate::internal::DialectInternals;
 
-/// The PostgreSQL schema of Corriere's tables, unless a data source's `schema` or the URL option `postgres.schema` names
-/// another.
-// Not `corriere`, a likely name of a user. The default `search_path` would put that schema before `public`.
+/// The default PostgreSQL schema for Corriere's tables.
+///
+/// A data source's `schema` setting or the URL option `postgres.schema` can name a different schema.
+// The name is not `corriere`, because that is a likely name for a database user. The default `search_path` puts a schema with the user's name before `public`.
 pub const DEFAULT_SCHEMA: &str = "corriere_queues";
 
 const MAX_SCHEMA_BYTES: usize = 63;
-/// The words after which a name is that of a table, and not of an index or a column's qualifier.
+/// The SQL keywords that are followed by a table name, rather than by an index name or a column's qualifier.
 const BEFORE_TABLE: [&str; 7] = ["FROM", "INTO", "UPDATE", "JOIN", "TABLE", "EXISTS", "ON"];
 
-/// A kind of database, and on PostgreSQL a schema. Our statements name that schema, because they also run on the
-/// application's connections and behind poolers, whose `search_path` is not ours to set.
+/// The kind of database and, on PostgreSQL, the schema that contains Corriere's tables.
+///
+/// Corriere's statements also run on the application's connections and behind poolers, where Corriere must not change the `search_path`. The statements therefore name the schema explicitly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
     dialect: Dialect,
@@ -26,19 +28,19 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Returns the namespace in which a connection looks for tables by itself.
+    /// Returns a namespace without a schema, so that each connection looks for the tables in its default location.
     #[must_use]
     pub fn of_connection(dialect: Dialect) -> Self {
         Self { dialect, schema: None }
     }
 
-    /// Returns where an application has its tables unless it chooses a schema.
+    /// Returns the namespace for an application that has not chosen a schema.
     #[must_use]
     pub fn default_for(dialect: Dialect) -> Self {
         Self { dialect, schema: (dialect == Dialect::Postgres).then(|| DEFAULT_SCHEMA.into()) }
     }
 
-    /// Returns a schema of PostgreSQL. Accepts only the names that are safe to insert into SQL.
+    /// Returns the namespace for the given PostgreSQL schema. Accepts only names that are safe to insert into SQL.
     pub fn postgres(schema: &str) -> Result<Self, SqlError> {
         let is_valid = schema.len() <= MAX_SCHEMA_BYTES
             && schema.starts_with(|first: char| !first.is_ascii_digit())
@@ -70,19 +72,19 @@ impl Namespace {
         }
     }
 
-    /// Like [`Dialect::sql`], and adds the schema to each table whose name starts with `corriere_`.
+    /// Like [`Dialect::sql`], but also adds the schema to each table whose name starts with `corriere_`.
     pub fn sql(&self, statement: &str) -> SqlStr {
         self.dialect.sql(&self.qualify_tables(statement))
     }
 
-    /// Rewrites SQL for PostgreSQL alone, in which `corriere.` and `'corriere'` stand for the schema.
+    /// Inserts the schema name into PostgreSQL-only SQL, in which `corriere.` and `'corriere'` are placeholders for the schema.
     #[must_use]
     pub fn name_schema(&self, sql: &str) -> String {
         let Some(schema) = &self.schema else { return sql.to_owned() };
         sql.replace("corriere.", &self.qualified("")).replace("'corriere'", &format!("'{schema}'"))
     }
 
-    /// Translates statements of either form that have no parameters.
+    /// Translates statements without parameters. They may use the syntax of both [`Self::sql`] and [`Self::name_schema`].
     pub(crate) fn script(&self, sql: &str) -> String {
         self.dialect.replace_tokens(self.qualify_tables(&self.name_schema(sql)))
     }

@@ -1,7 +1,6 @@
 //! The pool of the few connections that Corriere opens for itself.
 //!
-//! The pool of `sqlx` costs a round trip for each use, and hands its connections out in turn, so that a poll keeps all of
-//! them open. This pool reuses the most recent connection, and closes the others when they are idle.
+//! The `sqlx` pool costs a round trip for each use. It also hands out its connections in turn, so regular polling keeps all of them open. This pool instead reuses the most recently used connection, and closes the other connections when they are idle.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -21,14 +20,17 @@ use crate::activity::ServerActivity;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for pinging or closing a connection, neither of which waits for a lock.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a caller that cannot connect waits for a connection that is in use, because the server may only be full.
+/// How long a caller waits for a busy connection after it has failed to open a new connection.
+///
+/// Waiting can help, because the server may merely have reached its connection limit.
 const FULL_SERVER_WAIT: Duration = Duration::from_secs(2);
 const IN_USE: &str = "only the end of its use takes the connection";
 
-/// A pool of connections of the type `C`. A connection that is not [released](PooledConnection::release) is closed, so every
-/// use is cancel safe.
+/// A pool of connections of the type `C`.
+///
+/// A connection that is not [released](PooledConnection::release) is closed, so every use is cancel safe.
 pub struct ConnectionPool<C> {
-    /// The runtime that drives the connections, whichever one a caller is on.
+    /// The runtime that drives the connections, regardless of which runtime a caller is on.
     runtime: Handle,
     /// The idle time after which a connection is pinged before use, because a firewall or the server may have closed it.
     max_untested_idle: Duration,
@@ -44,7 +46,7 @@ struct State<C> {
     idle: Vec<Idle<C>>,
     /// The number of connections that are in use, or being opened or tested.
     busy: usize,
-    /// The number of connections that were dropped in use, and whose statements may still run.
+    /// The number of connections that were dropped while in use, and whose statements may still be running.
     abandoned: usize,
     /// Whether the task that closes idle connections is running.
     is_trimming: bool,
@@ -107,16 +109,18 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         close(idle).await;
     }
 
-    /// Closes `connection` once its statement has ended. Until then, it keeps its place.
+    /// Closes `connection` once its statement has ended. Until then, the connection still counts towards the size of the pool.
     fn abandon(&self, mut connection: C, opened_at: Instant) {
         if !self.activity.has_server() {
             return;
         }
+
         self.state.lock().abandoned += 1;
 
         let activity = Arc::clone(&self.activity);
         let state = Arc::clone(&self.state);
         let returned = Arc::clone(&self.returned);
+
         self.runtime.spawn(async move {
             _ = activity.wait_for(opened_at, connection.ping()).await;
             drop(connection);
@@ -141,8 +145,9 @@ pub struct Reservation<'a, C> {
 }
 
 impl<'a, C: Connection + 'static> Reservation<'a, C> {
-    /// Returns an unused connection, or else one from `connect`. If a connection is in use, this first waits for it for up to
-    /// `patience`, so that background work that happens to coincide opens no second one.
+    /// Returns an idle connection, or opens a new connection with `connect`.
+    ///
+    /// If no connection is idle but a connection is in use, this method first waits up to `patience` for that connection. Background tasks that happen to run at the same time therefore do not open a second connection.
     ///
     /// # Errors
     /// Returns the error of `connect`.
@@ -173,6 +178,7 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
             }
             self.pool.drop_idle();
         }
+
         let connected = AbortOnDropHandle::new(self.pool.runtime.spawn(connect)).await;
         let (connection, opened_at) = match connected.map_err(|error| sqlx::Error::Io(error.into()))? {
             Ok(connection) => (connection, Instant::now()),
@@ -182,11 +188,13 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
                 (idle.connection, idle.opened_at)
             }
         };
+
         Ok(PooledConnection { connection: Some(connection), opened_at, silent_since, reservation: self })
     }
 
-    /// Returns the most recent unused connection. Waits for up to `patience` while another one is busy.
-    /// Waits without a limit while abandoned connections leave no room for a new one.
+    /// Takes the most recently used idle connection.
+    ///
+    /// If no connection is idle, this method waits up to `patience` while another connection is busy. It waits without a limit while abandoned connections leave no room for a new connection.
     async fn take_idle(&mut self, patience: Duration) -> Option<Idle<C>> {
         let deadline = Instant::now() + patience;
         loop {
@@ -201,6 +209,7 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
                     return state.idle.pop();
                 }
             }
+
             if is_late {
                 returned.await;
             } else {
@@ -225,7 +234,9 @@ impl<C> Drop for Reservation<'_, C> {
     }
 }
 
-/// A connection in use. Dropping it closes it after its statement, which also ends its transaction.
+/// A connection that is in use.
+///
+/// If it is dropped, the connection is closed once its statement has finished. Closing also ends the connection's transaction.
 pub struct PooledConnection<'a, C: Connection + 'static> {
     /// The connection, until it is released or dropped.
     connection: Option<C>,
@@ -241,13 +252,13 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         self.opened_at
     }
 
-    /// Returns when the unanswered ping was sent, if this connection has just replaced one that did not answer its ping.
+    /// If this connection has just replaced a connection that did not answer a ping, returns the time at which that ping was sent.
     #[must_use]
     pub fn replaces_silent(&self) -> Option<Instant> {
         self.silent_since
     }
 
-    /// Keeps the connection for the next user. It must have no statement or transaction in progress.
+    /// Returns the connection to the pool. The connection must have no statement or transaction in progress.
     pub fn release(mut self) {
         let connection = self.connection.take().expect(IN_USE);
         let pool = self.reservation.pool;
@@ -255,18 +266,20 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         state.idle.push(Idle { connection, opened_at: self.opened_at, used_at: Instant::now() });
         let must_trim = state.idle.len() > 1 && !std::mem::replace(&mut state.is_trimming, true);
         drop(state);
+
         if must_trim {
             pool.runtime.spawn(keep_trimming(Arc::downgrade(&pool.state)));
         }
     }
 }
 
-/// Closes the connections that stay unused, until only the most recent one is left.
+/// Closes the connections that stay idle, until only the most recently used connection is left.
 async fn keep_trimming<C: Connection>(state: Weak<Mutex<State<C>>>) {
     let mut is_trimming = true;
     while is_trimming {
         sleep(IDLE_TIMEOUT / 5).await;
         let Some(state) = state.upgrade() else { return };
+
         let surplus: Vec<_> = {
             let mut state = state.lock();
             let unused = state.idle.iter().filter(|idle| idle.used_at.elapsed() >= IDLE_TIMEOUT).count();
@@ -275,6 +288,7 @@ async fn keep_trimming<C: Connection>(state: Weak<Mutex<State<C>>>) {
             state.is_trimming = is_trimming;
             state.idle.drain(..unused.min(closable)).collect()
         };
+
         close(surplus).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Changes the login of a data source's future connections.
+//! Rotates the credentials that a data source uses for new connections.
 
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,7 +8,7 @@ use sqlx::{ConnectOptions, Database, Pool};
 
 type Update = Box<dyn Fn(&AnyConnectOptions) -> sqlx::Result<()> + Send>;
 
-/// The current connect options of a data source, and the pools that follow them. It keeps those pools alive.
+/// The current connect options of a data source, and the pools to update when the options change. A `Rotation` keeps these pools alive.
 pub struct Rotation(Mutex<State>);
 
 struct State {

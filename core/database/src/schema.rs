@@ -1,11 +1,8 @@
 //! Versioned schema migrations.
 //!
-//! The table `corriere_schema` has two rows for each component: its version, and the oldest version whose programs can
-//! still use it. A program accepts any newer schema that has not left it behind, so a release can run beside its
-//! predecessor and be rolled back.
+//! The table `corriere_schema` has two rows for each component. One row holds the component's schema version. The other row holds the oldest version whose programs can still use the schema. A program accepts any newer schema that is still compatible with the program's own version. A release can therefore run alongside its predecessor, and can be rolled back.
 //!
-//! A copy of a database may lack all of our rows. In an application's schema on PostgreSQL, `corriere_schema` is therefore a
-//! view of constants, which every dump carries. Elsewhere, the migrations run again and skip what exists.
+//! A copy of a database may have Corriere's tables without any of their rows. In an application's schema on PostgreSQL, `corriere_schema` is therefore a view of constants, because every dump includes the view. In all other cases, the migrations run again on the copy and skip the objects that already exist.
 
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, SqlSafeStr, SqlStr};
 
@@ -17,7 +14,9 @@ use crate::namespace::Namespace;
 const CREATE_VERSIONS: &str =
     "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
 const POSTGRES_LOCK: &str = "pg_advisory_xact_lock(hashtext('corriere_schema'))";
-/// `IF NOT EXISTS` would need the privilege to create a schema even if it exists.
+/// Creates the PostgreSQL schema and the view of its versions.
+///
+/// The statement avoids `CREATE SCHEMA IF NOT EXISTS`, which needs the privilege to create a schema even if the schema exists.
 const CREATE_POSTGRES_SCHEMA: &str =
     "IF NOT EXISTS (SELECT FROM pg_namespace WHERE nspname = 'corriere') THEN
     EXECUTE format('CREATE SCHEMA %I', 'corriere');
@@ -25,8 +24,9 @@ END IF;
 IF to_regclass('corriere.corriere_schema') IS NULL THEN
     CREATE VIEW corriere.corriere_schema (component, version) AS SELECT ''::text, 0::bigint WHERE false;
 END IF;";
-/// While a migration waits for a table, the running instances wait behind it. So it soon gives its locks back, lets them
-/// catch up, and tries again. The caller's own limit is restored at the end.
+/// The start of the loop that retries a migration.
+///
+/// While a migration waits for a table lock, the running instances wait behind the migration. The migration therefore gives up its locks after a short time, lets the instances catch up, and tries again. The caller's own `lock_timeout` is restored at the end.
 const BEGIN_ATTEMPTS: &str = "FOR attempt IN 1 .. 30 LOOP BEGIN
 PERFORM set_config('lock_timeout', '500ms', true);";
 const END_ATTEMPTS: &str = "PERFORM set_config('lock_timeout', v_lock_timeout, true);
@@ -41,32 +41,41 @@ END; END LOOP;";
 
 /// The schema migrations of one component, such as the outbox.
 ///
-/// The previous release must keep working. So a migration only adds, a new column has a default, and a routine whose
-/// signature changes gets a new name. What a release no longer uses is removed by the next one.
+/// The previous release must keep working after a migration, so follow these rules:
+///
+/// - A migration only adds to the schema.
+/// - A new column has a default.
+/// - A routine whose signature changes gets a new name.
+/// - If a release stops using something, only the next release removes it.
 #[derive(Clone, Copy, Debug)]
 pub struct Schema<'a> {
     /// The key of the component's row in `corriere_schema`.
     pub component: &'static str,
-    /// The statements of each version, in the syntax of [`Namespace::sql`]. On MySQL and SQLite they must be idempotent,
-    /// because the former cannot roll back an interrupted migration, and both repeat it in a copy. For `CREATE INDEX` and
-    /// `ADD COLUMN`, `upgrade` ignores the duplicate-name error.
+    /// The statements of each version, in the syntax of [`Namespace::sql`].
     ///
-    /// A released version never changes. Append another one, also if only the encoding of a column changes.
-    /// The first versions can be empty. Tables of such a version are refused, and the next version creates new ones.
+    /// MySQL cannot roll back an interrupted migration, and both MySQL and SQLite repeat the migrations in a copy of the database. On these two databases, the statements must therefore be idempotent. For `CREATE INDEX` and `ADD COLUMN`, `upgrade` ignores the duplicate-name error.
+    ///
+    /// Never change a released version. Append a new version instead, even if only the encoding of a column changes.
+    ///
+    /// The first versions in the list can be empty. Existing tables of such a version are refused, and the next version creates the tables from scratch.
     pub versions: &'a [&'a [&'a str]],
-    /// The current functions and views on PostgreSQL, which each upgrade installs again. Edit them in place, and append
-    /// a version, which may be empty. An older program therefore never replaces them.
+    /// The current functions and views on PostgreSQL, which each upgrade installs again.
+    ///
+    /// To change a routine, edit it in place and append a version, which may be empty. The new version ensures that an older program never replaces the routines.
     pub routines: &'a [&'a str],
-    /// The oldest version whose programs can use the latest one. Only a removal raises it.
+    /// The oldest version whose programs can use the latest schema. Raise it only when a migration removes something.
     pub oldest_compatible: usize,
 }
 
-/// The row of [`Schema::select_installed`]: the version in a database, and the oldest that is compatible with it.
+/// The result row of [`Schema::select_installed`].
+///
+/// It contains the schema version in the database, and the oldest version that is compatible with that schema.
 pub type Installed = (Option<i64>, Option<i64>);
 
 impl Schema<'_> {
-    /// Creates or upgrades the tables. Several processes can call this method concurrently. If the schema is
-    /// current or newer, no DDL privileges are required.
+    /// Creates or upgrades the tables.
+    ///
+    /// Several processes can call this method concurrently. If the schema is current or newer, no DDL privileges are required.
     pub async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
         let mut connection = source.connect().await?;
         let result = self.migrate_on(&mut connection, source).await;
@@ -74,7 +83,9 @@ impl Schema<'_> {
         result
     }
 
-    /// Like [`Self::migrate`], on a connection to `source`. After an error, close the connection, which may hold a lock.
+    /// Like [`Self::migrate`], but uses an existing connection to `source`.
+    ///
+    /// Close the connection after an error, because it may still hold a lock.
     pub async fn migrate_on(
         &self,
         connection: &mut AnyConnection,
@@ -87,7 +98,7 @@ impl Schema<'_> {
         self.check(installed.map_err(source.error("create or upgrade the tables in"))?, &source.to_string())
     }
 
-    /// Returns the query for what is [`Installed`]. It fails in a new database.
+    /// Returns the query for the [`Installed`] versions. The query fails in a new database.
     pub fn select_installed(&self, namespace: &Namespace) -> SqlStr {
         namespace.sql(&format!("SELECT {}, {}", version_of(self.component), version_of(&self.oldest_key())))
     }
@@ -113,7 +124,7 @@ impl Schema<'_> {
         Ok(())
     }
 
-    /// Returns one statement for PostgreSQL that applies whatever a database lacks of `components`.
+    /// Returns a single PostgreSQL statement that applies all pending migrations of `components`.
     #[must_use]
     pub fn postgres_script(components: &[Self], namespace: &Namespace) -> String {
         let mut parts = vec![
@@ -122,6 +133,7 @@ impl Schema<'_> {
             terminated(if namespace.schema().is_some() { CREATE_POSTGRES_SCHEMA } else { CREATE_VERSIONS }),
             BEGIN_ATTEMPTS.to_owned(),
         ];
+
         for schema in components {
             for (version, statements) in (1..).zip(schema.versions) {
                 parts.push(format!("\nIF coalesce({}, 0) < {version} THEN", version_of(schema.component)));
@@ -133,6 +145,7 @@ impl Schema<'_> {
                 parts.push("END IF;".to_owned());
             }
         }
+
         parts.push(END_ATTEMPTS.to_owned());
         parts.push("END $migration$;\n".to_owned());
         namespace.script(&parts.join("\n"))
@@ -140,7 +153,7 @@ impl Schema<'_> {
 
     /// Returns the transaction in which a starting program runs its [script](Self::postgres_script).
     pub fn postgres_upgrade(&self, namespace: &Namespace) -> SqlStr {
-        // The application's limits are meant for its requests. The script itself bounds each wait that could delay a request.
+        // Turn off the application's timeouts, which are meant for its requests. The script itself limits each wait that could delay a request.
         let transaction = format!(
             "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
              SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; {} COMMIT",
@@ -163,6 +176,7 @@ impl Schema<'_> {
         let values =
             format!("VALUES ('{component}', {}), ('{oldest_key}', {oldest_compatible})", versions.len());
         let rows = format!("INTO corriere_schema (component, version) {values}");
+
         match namespace.dialect() {
             Dialect::Postgres if namespace.schema().is_some() => format!(
                 "EXECUTE 'CREATE OR REPLACE VIEW corriere.corriere_schema (component, version) AS VALUES ' || (
@@ -187,7 +201,7 @@ impl Schema<'_> {
         sqlx::query_as(self.select_installed(namespace)).fetch_one(connection).await
     }
 
-    /// Applies the pending migrations under a database-wide lock. Another program may have had that lock first.
+    /// Applies the pending migrations under a database-wide lock. Another program may have taken the lock first and already applied them.
     async fn upgrade(
         &self,
         connection: &mut AnyConnection,
@@ -212,22 +226,27 @@ impl Schema<'_> {
     ) -> sqlx::Result<()> {
         connection.execute(lock).await?;
         connection.execute(namespace.sql(CREATE_VERSIONS)).await?;
+
         let installed @ (version, _) = self.installed(connection, namespace).await?;
         if !self.needs_upgrade(installed) {
             return connection.execute("COMMIT").await.map(drop);
         }
+
         for statement in self.versions[version.unwrap_or(0) as usize..].concat() {
             match connection.execute(namespace.sql(statement)).await {
                 Err(sqlx::Error::Database(error)) if is_duplicate_name(error.message()) => {}
                 result => _ = result?,
             }
         }
+
         connection.execute(namespace.sql(&self.record_version(namespace))).await?;
         connection.execute("COMMIT").await.map(drop)
     }
 }
 
-/// Returns whether MySQL or SQLite says that an index or a column exists. They have no common `IF NOT EXISTS` for these.
+/// Returns whether `message` is MySQL's or SQLite's error for an index or column that already exists.
+///
+/// The two databases have no common `IF NOT EXISTS` syntax for indexes and columns.
 fn is_duplicate_name(message: &str) -> bool {
     let message = message.to_lowercase();
     message.starts_with("duplicate key name")

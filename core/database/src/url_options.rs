@@ -1,4 +1,4 @@
-//! Adapts the options of a database URL to the driver, which would ignore those that it does not know, and log their values.
+//! Adapts the options of a database URL to the driver. The driver itself would ignore unknown options and log their values.
 
 use crate::dialect::Dialect;
 use crate::error::SqlError;
@@ -7,7 +7,7 @@ const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, s
     ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
 const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
     tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
-/// The options of `libpq`, and those in the URLs of hosted services, that only tune another client.
+/// The options that only tune another client. They come from `libpq` and from the URLs of hosted services.
 const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, keepalives_interval, keepalives_count, \
     tcp_user_timeout, fallback_application_name, client_encoding, load_balance_hosts, sslcompression, sslsni, \
     sslnegotiation, uselibpqcompat, pgbouncer, connection_limit, pool_timeout, supa";
@@ -16,14 +16,16 @@ const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, kee
 #[derive(Debug, Default)]
 pub(crate) struct Adapted {
     pub(crate) options: Vec<(String, String)>,
-    /// How the options differ from the given ones.
+    /// Descriptions of how `options` differs from the options in the given URL.
     pub(crate) changes: Vec<String>,
 }
 
 enum OptionAction {
     Pass,
     Ignore,
-    /// The option protects against an impostor, as checking the server's certificate and name does.
+    /// The option protects against an impostor server.
+    ///
+    /// It is replaced by verifying the server's certificate and name, which serves the same purpose.
     VerifyServer,
     /// The option is refused, and the text says what to use instead.
     Refuse(&'static str),
@@ -33,6 +35,7 @@ enum OptionAction {
 pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adapted, SqlError> {
     let mut adapted = Adapted::default();
     let mut verifies_server = false;
+
     for (index, (name, value)) in given.iter().enumerate() {
         match action_for(dialect, name, value) {
             OptionAction::Pass => adapted.options.push((name.clone(), value.clone())),
@@ -58,10 +61,12 @@ pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adap
             }
         }
     }
+
     if verifies_server {
         adapted.options.retain(|(name, _)| name != "sslmode" && name != "ssl-mode");
         adapted.options.push(("sslmode".to_owned(), "verify-full".to_owned()));
     }
+
     Ok(adapted)
 }
 
@@ -74,6 +79,7 @@ fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
     if dialect != Dialect::Postgres {
         return if is_in(MYSQL_OPTIONS) { OptionAction::Pass } else { OptionAction::Unknown };
     }
+
     match (name, value) {
         ("channel_binding", "require") | ("sslrootcert", "system") | ("ssl", "true") => {
             OptionAction::VerifyServer

@@ -1,7 +1,8 @@
-//! Per-consumer prefetch buffers and the connection's delivery sink, which fills them.
+//! The prefetch buffer of each consumer, and the delivery sink that fills the buffers.
 //!
-//! The session lock must be taken before a buffer lock. The sink never takes a session lock. No lock is held
-//! across an await.
+//! A provider hands messages to a consumer before the application asks for them. This is called *prefetching*. The provider passes the messages to the connection's [`Sink`], which appends each message to its consumer's [`Buffer`]. A receive call then takes the message from the buffer.
+//!
+//! Code that needs both a session's lock and a buffer's lock must take the session's lock first. The sink never takes a session's lock. No lock is held across an await.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -26,7 +27,9 @@ pub(super) struct Sink {
     interrupted: AtomicBool,
     failure: OnceLock<ProviderError>,
     buffers: RwLock<LookupMap<SubscriptionId, Arc<Buffer>>>,
-    /// The buffers of closed consumers. Each lives until its messages are settled, and they can be revoked until then.
+    /// The buffers of closed consumers.
+    ///
+    /// The buffer of a closed consumer lives until the consumer's messages are settled (acknowledged or released). Until then, the broker can still revoke these messages.
     closed: Mutex<Vec<(SubscriptionId, Weak<Buffer>)>>,
     /// The highest delivery number before the latest [`Event::Interrupted`].
     last_stale_number: AtomicU64,
@@ -73,6 +76,7 @@ impl Sink {
     pub(super) fn remove(&self, subscription: SubscriptionId) {
         let mut buffers = self.buffers.write();
         let Some(buffer) = buffers.remove(&subscription) else { return };
+
         let mut closed = self.closed.lock();
         if closed.len() == closed.capacity() {
             closed.retain(|(_, buffer)| buffer.strong_count() > 0);
@@ -80,7 +84,7 @@ impl Sink {
         closed.push((subscription, Arc::downgrade(&buffer)));
     }
 
-    /// Returns whether the delivery `number` came over a connection to the broker that has ended.
+    /// Returns whether the delivery `number` arrived over a broker connection that has since ended.
     pub(super) fn is_stale(&self, number: u64) -> bool {
         self.failure().is_some() || number <= self.last_stale_number.load(Ordering::Acquire)
     }
@@ -106,19 +110,23 @@ impl Sink {
 impl DeliverySink for Sink {
     fn deliver(&self, batch: Vec<Dispatch>) {
         let buffers = self.buffers.read();
-        // Most batches fill one buffer, which needs no allocation.
+
+        // Most batches fill only one buffer. Tracking the first buffer separately saves an allocation in that case.
         let mut first_filled = None;
         let mut other_filled = Vec::new();
+
         let mut batch = batch.into_iter();
         while let Some(first) = batch.as_slice().first() {
             let subscription = first.subscription;
             let len = batch.as_slice().iter().take_while(|it| it.subscription == subscription).count();
             let run = batch.by_ref().take(len);
+
             let Some(buffer) = buffers.get(&subscription) else {
                 // The provider requeues the deliveries of a closed subscription.
                 run.for_each(drop);
                 continue;
             };
+
             if buffer.push(run) {
                 if first_filled.is_none() {
                     first_filled = Some(buffer);
@@ -127,8 +135,8 @@ impl DeliverySink for Sink {
                 }
             }
         }
-        // Notify after the whole batch. A woken consumer often preempts this thread, which would otherwise
-        // cost a context switch per message.
+
+        // Wake the consumers only after the whole batch is buffered. A woken consumer often preempts this thread, so waking it earlier would cost a context switch per message.
         for buffer in first_filled.into_iter().chain(other_filled) {
             buffer.changed.notify_one();
         }
@@ -220,26 +228,30 @@ pub(super) struct Buffer {
     /// A copy of the length of the queue in `state` that can be read without locking. A listener checks the
     /// length several times per message.
     len: AtomicUsize,
-    /// Whether a message has ever been revoked. Until then, no receive takes the lock to ask.
+    /// Whether the broker has ever revoked (taken back) a message of this consumer.
+    ///
+    /// While the flag is unset, a receive call does not need the lock to check for revoked messages.
     has_revoked: AtomicBool,
     changed: Notify,
 }
 
-/// Flag bit that is set once the application overrides the prefetch size at run time. While the flag is set,
-/// prefetch updates from the provider are ignored.
+/// Flag bit that is set once the application overrides the prefetch size at run time.
+///
+/// While the flag is set, prefetch updates from the provider are ignored.
 const PREFETCH_OVERRIDDEN: u64 = 1 << 32;
 
 #[derive(Debug, Default)]
 struct BufferState {
     queue: VecDeque<Dispatch>,
+    /// The number of times that the buffer has been recalled. See [`Dispatch::epoch`].
     epoch: u32,
     /// Whether the provider has sent the last message to this queue browser.
     is_complete: bool,
-    /// See [`Event::RetryWindowChanged`].
+    /// Whether messages that wait for a retry have filled the listener's window. See [`Event::RetryWindowChanged`].
     is_full_of_retries: bool,
-    /// See [`Event::IsolationChanged`].
+    /// Whether the provider is holding messages back, so that a message that may have caused a crash can run alone. See [`Event::IsolationChanged`].
     is_isolating: bool,
-    /// See [`Event::HealthChanged`].
+    /// The problem that the provider reports for this consumer, if any. See [`Event::HealthChanged`].
     problem: Option<ConsumerProblem>,
     /// The delivery numbers of the revoked messages. See [`Event::Revoked`].
     revoked: BTreeSet<u64>,
@@ -270,15 +282,17 @@ impl Buffer {
         u32::try_from(self.prefetch.load(Ordering::Acquire) & !PREFETCH_OVERRIDDEN).unwrap_or(u32::MAX)
     }
 
-    /// Sets the prefetch size requested by the application. Wakes all pending `receive` calls, because a
-    /// smaller prefetch window may require them to flush batched acks.
+    /// Sets the prefetch size requested by the application.
+    ///
+    /// Wakes all pending `receive` calls, because a smaller prefetch window may require them to flush batched acks.
     pub(super) fn override_prefetch(&self, prefetch: u32) {
         self.prefetch.store(u64::from(prefetch) | PREFETCH_OVERRIDDEN, Ordering::Release);
         self.wake_all();
     }
 
-    /// Changes the prefetch size at the provider's request. Does nothing if this is a pull consumer or the
-    /// application has overridden the size.
+    /// Changes the prefetch size at the provider's request.
+    ///
+    /// Does nothing if this is a pull consumer or the application has overridden the size.
     fn adopt_prefetch(&self, prefetch: u32) {
         let adopted = self.prefetch.fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
             (current > 0 && current & PREFETCH_OVERRIDDEN == 0).then(|| prefetch.max(1).into())
@@ -288,24 +302,28 @@ impl Buffer {
         }
     }
 
-    /// Appends deliveries. Returns `true` if the buffer became non-empty, in which case the caller must wake
-    /// one waiting receiver. That receiver wakes the next receiver in [`Buffer::pop`].
+    /// Appends deliveries.
+    ///
+    /// Returns `true` if the buffer became non-empty, in which case the caller must wake one waiting receiver. That receiver wakes the next receiver in [`Buffer::pop`].
     #[must_use]
     fn push(&self, run: impl Iterator<Item = Dispatch>) -> bool {
         let mut state = self.state.lock();
         let was_empty = state.queue.is_empty();
+
         for dispatch in run {
             // A dispatch from an earlier epoch is stale: the provider has already requeued its message.
             if dispatch.epoch == state.epoch && state.close_reason.is_none() {
                 state.queue.push_back(dispatch);
             }
         }
+
         self.len.store(state.queue.len(), Ordering::Release);
         was_empty && !state.queue.is_empty()
     }
 
-    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next
-    /// delivery. Returns `Err` if the buffer is closed.
+    /// Removes the next delivery.
+    ///
+    /// Returns `Ok(None)` if the buffer is empty or suspended, or if `accepts` refuses the next delivery. Returns `Err` if the buffer is closed.
     #[inline]
     pub(super) fn pop(&self, accepts: impl Fn(&Dispatch) -> bool) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
@@ -318,10 +336,12 @@ impl Buffer {
         if state.queue.front().is_some_and(|next| !accepts(next)) {
             return Ok(None);
         }
+
         let dispatch = state.queue.pop_front();
         self.len.store(state.queue.len(), Ordering::Release);
         let more = !state.queue.is_empty();
         drop(state);
+
         if more {
             // The sink wakes only one receiver, so each receiver wakes the next.
             self.changed.notify_one();
@@ -350,7 +370,7 @@ impl Buffer {
         state.is_isolating && state.close_reason.is_none()
     }
 
-    /// Returns whether there is a next delivery, and `accepts` refuses it.
+    /// Returns `true` if the buffer is not empty and `accepts` refuses the first delivery.
     pub(super) fn next_is_refused_by(&self, accepts: impl Fn(&Dispatch) -> bool) -> bool {
         self.state.lock().queue.front().is_some_and(|next| !accepts(next))
     }
@@ -360,7 +380,7 @@ impl Buffer {
     }
 
     pub(super) fn problem(&self) -> Option<ConsumerProblem> {
-        // A closed or failed consumer keeps its problem, because its worker may still be busy with one of its messages.
+        // The problem is still reported after the consumer has closed or failed, because the worker may still be handling a message from this consumer.
         self.state.lock().problem.clone()
     }
 
@@ -391,8 +411,9 @@ impl Buffer {
         self.len.store(0, Ordering::Release);
     }
 
-    /// Clears the buffer when the provider requeues the prefetched messages. Also increments the buffer's
-    /// epoch, so that messages still in transit are recognized as stale and dropped on arrival.
+    /// Clears the buffer when the provider requeues the prefetched messages.
+    ///
+    /// Also increments the buffer's epoch, so that messages still in transit are recognized as stale and dropped on arrival.
     pub(super) fn recall(&self) {
         let mut state = self.state.lock();
         state.queue.clear();
@@ -400,10 +421,11 @@ impl Buffer {
         state.epoch = state.epoch.wrapping_add(1);
     }
 
-    /// See [`DeliverySink::withdraw`].
+    /// Removes the deliveries in `numbers` that are still buffered, and returns their numbers. See [`DeliverySink::withdraw`].
     fn withdraw(&self, numbers: &[u64]) -> Vec<u64> {
         let mut withdrawn = Vec::new();
         let mut state = self.state.lock();
+
         state.queue.retain(|dispatch| {
             let is_withdrawn = numbers.binary_search(&dispatch.number).is_ok();
             if is_withdrawn {

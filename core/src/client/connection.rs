@@ -26,8 +26,7 @@ use crate::time::Clock;
 
 /// A connection to a broker. Consumers receive nothing until [`Connection::start`] is called.
 ///
-/// Cloning is cheap, and all clones share one connection. The connection closes once all clones, sessions,
-/// producers and consumers have been dropped. When it closes, the broker requeues any unsettled messages.
+/// Cloning is cheap, and all clones share one connection. The connection closes once all clones, sessions, producers and consumers have been dropped. When it closes, the broker requeues any messages that have not been [settled](crate::Delivery).
 ///
 /// ```
 /// use corriere::core::{AcknowledgeMode, ConnectionFactory, JmsError, Session};
@@ -91,6 +90,7 @@ impl Connection {
         let id = options.connection.clone();
         let connection = provider.connect(options, sink.clone()).await?;
         factory.on_connected(connection.capabilities());
+
         Ok(Self {
             inner: Arc::new(ConnectionInner {
                 factory,
@@ -139,7 +139,9 @@ impl Connection {
         self.inner.provider.capabilities()
     }
 
-    /// Returns the broker's default dead-letter queue, if only the handshake has revealed it, as it does on Artemis.
+    /// Returns the broker's default dead-letter queue, if the client has learned about it from the connection handshake.
+    ///
+    /// This is the case on Artemis, where the default is not known before connecting.
     #[must_use]
     pub fn dead_letter_queue(&self) -> Option<crate::Destination> {
         self.inner.provider.dead_letter_queue()
@@ -167,8 +169,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Pauses message delivery and flushes batched acknowledgements. Prefetched messages stay buffered. This
-    /// does not wait for running listeners, so a listener may call it.
+    /// Pauses message delivery and flushes batched acknowledgements.
+    ///
+    /// Prefetched messages stay buffered. This does not wait for running listeners, so a listener may call it.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the connection is closed.
@@ -198,12 +201,14 @@ impl Connection {
             operation: "on_slow_consumer",
             reason: "must be called from within a tokio runtime".to_owned(),
         })?;
+
         self.inner.sink.slow_consumers().set(&runtime, hook);
         Ok(())
     }
 
-    /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions. Does
-    /// nothing if the connection is already closed.
+    /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions.
+    ///
+    /// Does nothing if the connection is already closed.
     ///
     /// If one of the connection's listeners calls this method, the call returns immediately and the
     /// connection closes after the listener returns. If the future is dropped before it completes, the
@@ -219,6 +224,7 @@ impl Connection {
             tokio::spawn(async move { inner.close(sessions).await });
             return Ok(());
         }
+
         self.inner.close(sessions).await
     }
 }
@@ -226,8 +232,7 @@ impl Connection {
 /// The methods of [`Connection`] that only Corriere's own crates call.
 #[ext(ConnectionInternals)]
 pub impl Connection {
-    /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it does not cancel the
-    /// deletion.
+    /// Deletes a queue or topic with its messages. Once the future has been polled, dropping it does not cancel the deletion.
     ///
     /// # Errors
     /// Fails if the destination is in use, the user may not delete it, or the provider does not support deletion.
@@ -240,7 +245,7 @@ pub impl Connection {
     /// Counts the messages of a queue that cannot be browsed. See [`Command::Count`].
     ///
     /// # Errors
-    /// Fails if the user may not ask, or the provider cannot count.
+    /// Fails if the user lacks the permission, or if the provider cannot count messages.
     async fn count(&self, queue: &crate::Destination, group: Option<Arc<str>>) -> Result<u64, JmsError> {
         self.inner.check_open("count")?;
         match self.inner.submit(Command::Count { queue: queue.clone(), group }).await? {
@@ -249,7 +254,7 @@ pub impl Connection {
         }
     }
 
-    /// Lists or changes the failed messages that wait in this connection. See [`ProviderConnection::waiting_retries`].
+    /// Lists or changes the failed messages that this connection keeps until their retry. See [`ProviderConnection::waiting_retries`].
     async fn waiting_retries(&self, request: RetryRequest) -> Vec<WaitingRetry> {
         self.inner.provider.waiting_retries(request).await
     }
@@ -257,7 +262,7 @@ pub impl Connection {
     /// Removes a message that a browser has returned. See [`Command::RemoveBrowsed`].
     ///
     /// # Errors
-    /// Fails without [`Capability::RemoveBrowsed`].
+    /// Fails if the provider does not support [`Capability::RemoveBrowsed`].
     async fn remove_browsed(&self, message: &crate::Message) -> Result<(), JmsError> {
         self.inner.check_open("remove_browsed")?;
         let position = message.native_record().and_then(crate::NativeRecord::sequence);
@@ -276,14 +281,16 @@ impl TrackedConnection for ConnectionInner {
 }
 
 impl ConnectionInner {
-    /// Marks the connection as closing, which stops message delivery and prevents new sessions. Returns the
-    /// existing sessions for the caller to close.
+    /// Marks the connection as closing, which stops message delivery and prevents new sessions.
+    ///
+    /// Returns the existing sessions for the caller to close.
     fn begin_close(&self) -> Vec<Arc<dyn ConnectionSession>> {
         let sessions: Vec<Arc<dyn ConnectionSession>> = {
             let sessions = self.sessions.lock();
             self.closing.store(true, Ordering::Release);
             sessions.values().filter_map(Weak::upgrade).collect()
         };
+
         for session in &sessions {
             session.begin_close();
         }
@@ -297,9 +304,11 @@ impl ConnectionInner {
                 tracing::warn!(connection = %self.id, %error, "failed to close session");
             }
         }
+
         if self.closed.swap(true, Ordering::AcqRel) {
             return Ok(());
         }
+
         match self.submit(Command::Close).await {
             Err(error) if !error.ends_connection() => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
@@ -375,8 +384,9 @@ impl ConnectionInner {
         &self.sink
     }
 
-    /// Logs a warning that a consumer is waiting for messages on a connection that has not been started. The
-    /// warning is logged at most once per connection.
+    /// Logs a warning that a consumer is waiting for messages on a connection that has not been started.
+    ///
+    /// The warning is logged at most once per connection.
     pub(super) fn warn_unstarted(&self, waited: Duration) {
         if !self.warned_unstarted.swap(true, Ordering::Relaxed) {
             tracing::warn!(
@@ -402,7 +412,9 @@ impl Drop for ConnectionInner {
 }
 
 impl ConnectionFactory {
-    /// Opens a connection in the stopped state. Dropping the future does not leak a connection.
+    /// Opens a connection to the broker.
+    ///
+    /// The new connection is stopped: it delivers no messages until you call [`Connection::start`]. Dropping the future does not leak a connection.
     ///
     /// With a `failover:` URL, this method waits until one of the brokers is available. The URL options
     /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
@@ -417,15 +429,18 @@ impl ConnectionFactory {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(JmsError::IllegalState { operation: "create_connection", reason });
         }
+
         let provider = self.provider()?;
         let runtime = self.runtime();
         if runtime.id() == Handle::current().id() {
             return self.create_connection_to(&*provider).await.inspect(|it| self.track(&it.inner));
         }
+
         let factory = self.clone();
         // Unlike a `JoinHandle`, a `JoinSet` cancels the attempt when the caller gives up.
         let mut attempt = JoinSet::new();
         attempt.spawn_on(async move { factory.create_connection_to(&*provider).await }, &runtime);
+
         match attempt.join_next().await {
             Some(Ok(result)) => result.inspect(|it| self.track(&it.inner)),
             Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),

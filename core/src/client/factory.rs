@@ -27,9 +27,7 @@ use crate::time::Clock;
 
 /// Creates connections to the broker at a URL. Cloning is cheap, and clones are treated as the same factory.
 ///
-/// An application creates one for each `[connection_factories.NAME]` table, and its listeners and templates connect by
-/// themselves. Use a factory directly to work with sessions and consumers. A new connection delivers no messages
-/// until it is started.
+/// An application creates a factory for each `[connection_factories.NAME]` table in its configuration. Listeners and templates open their own connections, so you only need to use a factory directly if you work with sessions and consumers. A new connection delivers no messages until it is started.
 ///
 /// ```no_run
 /// use corriere::core::{Connection, ConnectionFactory, JmsError};
@@ -47,16 +45,18 @@ pub struct ConnectionFactory {
     /// factory.
     url: Arc<FactoryUrl>,
     pub(super) clock: Option<Clock>,
-    /// The runtime on which the connections live. Default: that of the task that opens one.
+    /// The runtime that drives the connections. By default, each connection uses the runtime of the task that opens it.
     runtime: Option<Handle>,
     /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
-    /// Shared by all clones. The references are weak, because a store publishes through this factory.
+    /// The stores for delayed messages, shared by all clones. The references are weak, because a store itself uses this factory to publish.
     delay_stores: Arc<Mutex<Vec<Weak<dyn DelayStore>>>>,
-    /// The provider's answer, which is kept because looking up a provider parses the URL.
+    /// The provider's profile. It is cached because looking up a provider parses the URL.
     profile: Arc<OnceLock<Profile>>,
-    /// The capabilities of the latest connection. Only a connection tells which broker a `tcp:` URL leads to.
+    /// The capabilities of the latest connection.
+    ///
+    /// A `tcp:` URL can lead to different kinds of broker, so the capabilities are known only after connecting.
     capabilities: Arc<Mutex<Option<Capabilities>>>,
     /// The connections to the broker that this factory and its clones have opened.
     connections: Arc<Mutex<Vec<Weak<dyn TrackedConnection>>>>,
@@ -90,8 +90,9 @@ const DEFAULT_ACK_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 const DEFAULT_UNSTARTED_WARNING_DELAY: Duration = Duration::from_millis(500);
 
 impl ConnectionFactory {
-    /// Creates a factory from a URL such as `vm://local?jms.redeliveryPolicy.maximumRedeliveries=6`. This
-    /// does not connect, so the broker need not be running yet.
+    /// Creates a factory from a URL such as `vm://local?jms.redeliveryPolicy.maximumRedeliveries=6`.
+    ///
+    /// This does not connect, so the broker need not be running yet.
     ///
     /// # Errors
     /// Returns [`JmsError::Url`] if the URL is malformed or has an unknown or invalid option.
@@ -116,8 +117,9 @@ impl ConnectionFactory {
         Self { clock: Some(clock), ..self }
     }
 
-    /// Sets the client id, overriding the URL's `jms.clientID`. Only one connection can use a given client id
-    /// at a time. Durable subscriptions are scoped to the client id.
+    /// Sets the client id, overriding the URL's `jms.clientID`.
+    ///
+    /// Only one connection can use a given client id at a time. Durable subscriptions are scoped to the client id.
     #[must_use]
     pub fn with_client_id(self, client_id: &str) -> Self {
         Self { client_id: Some(client_id.into()), ..self }
@@ -147,8 +149,9 @@ impl ConnectionFactory {
         Self { url: Arc::new(url), connections: Arc::default(), ..self }
     }
 
-    /// Returns a factory that calls `source` for the password of every connection attempt, including the
-    /// reconnections of a `failover:` URL and of listeners. Use it for access tokens, which expire.
+    /// Returns a factory that calls `source` to get the password for every connection attempt.
+    ///
+    /// Use this method for access tokens, which expire. `source` is also called when a `failover:` connection or a listener reconnects.
     ///
     /// If `source` fails or takes more than 30 s, the attempt fails with [`ProviderError::LoginUnavailable`].
     /// [`is_same`](Self::is_same) treats the new factory as different from the original.
@@ -178,21 +181,25 @@ impl ConnectionFactory {
         Self { url: Arc::new(url), connections: Arc::default(), ..self }
     }
 
-    /// Sets the callback for failures that cannot be returned to a caller: the broker rejected an asynchronous
-    /// send or a pipelined acknowledgement. These failures are always logged too.
+    /// Sets the callback for failures that cannot be returned to a caller.
     ///
-    /// The callback replaces any previous one, and applies to all connections of this factory and its clones.
-    /// It runs on a background task of the connection and must not block.
+    /// Such a failure occurs when the broker rejects an asynchronous send or a pipelined acknowledgement, because no caller waits for these operations. The failures are always logged too.
+    ///
+    /// The callback replaces any previous callback, and applies to all connections of this factory and its clones. It runs on a background task of the connection and must not block.
     pub fn set_exception_listener(&self, listener: impl Fn(&JmsError) + Send + Sync + 'static) {
         self.exception_listener.set(Arc::new(listener));
     }
 
-    /// Prefers an open store. A stopped one reports an outage, which is better than advice to configure one.
+    /// Returns a store for delayed messages, preferably an open store.
+    ///
+    /// If all stores have stopped, a stopped store is returned. The send then reports an outage, instead of advising the user to configure a store.
     pub(super) fn delay_store(&self) -> Option<Arc<dyn DelayStore>> {
         self.delay_stores.lock().iter().filter_map(Weak::upgrade).min_by_key(|store| !store.is_open())
     }
 
-    /// Returns `true` if a connection of this factory or of a clone is open, and its broker answers. Does no I/O.
+    /// Returns `true` if this factory has an open connection to a broker that is responding.
+    ///
+    /// The connections of the factory's clones count too. This method does no I/O.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let connections = self.connections.lock().clone();
@@ -217,8 +224,9 @@ impl ConnectionFactory {
         &self.url.address
     }
 
-    /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
-    /// [`ConnectionFactory::durable_prefetch`].
+    /// Returns the default prefetch for consumers of `destination`.
+    ///
+    /// The prefetch is the number of messages that the broker sends to a consumer ahead of the application. For durable subscriptions, see [`ConnectionFactory::durable_prefetch`].
     #[must_use]
     pub fn prefetch(&self, destination: &Destination) -> u32 {
         let default = if destination.is_topic() { DEFAULT_TOPIC_PREFETCH } else { DEFAULT_QUEUE_PREFETCH };
@@ -238,7 +246,7 @@ impl ConnectionFactory {
 
     pub(super) fn on_connected(&self, capabilities: Capabilities) {
         let is_first = self.capabilities.lock().replace(capabilities).is_none();
-        // A URL is parsed several times, and before the application has a log.
+        // Warn here rather than in the URL parser. A URL is parsed several times, and parsing starts before the application has set up logging.
         if is_first && !self.url.ignored.is_empty() {
             let options = self.url.ignored.join(", ");
             tracing::warn!(
@@ -286,8 +294,9 @@ pub impl ConnectionFactory
 where
     Self: Sized,
 {
-    /// Makes new connections live on `runtime`, whichever runtime opens them. A web server's worker may have a runtime of its
-    /// own, which ends before the application does.
+    /// Makes new connections run on `runtime`, regardless of which runtime opens them.
+    ///
+    /// This matters because a web server's worker may have its own runtime, which shuts down before the application does.
     fn with_runtime(self, runtime: Handle) -> Self {
         Self { runtime: Some(runtime), ..self }
     }
@@ -302,8 +311,9 @@ where
         self.url.options.send_timeout
     }
 
-    /// Returns a factory whose connections have no client id. Use it to open additional connections, because
-    /// only one connection at a time can use a given client id.
+    /// Returns a factory whose connections have no client id.
+    ///
+    /// Use it to open additional connections, because only one connection at a time can use a given client id.
     fn without_client_id(self) -> Self {
         Self { client_id: None, ..self }
     }
@@ -326,8 +336,9 @@ where
         self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
     }
 
-    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls), and for each broker that they have
-    /// listed. The returned factories inherit this factory's options, but do not retry or fail over.
+    /// Returns a separate factory for each known broker.
+    ///
+    /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that they have announced. The returned factories inherit this factory's options, but do not retry or fail over.
     fn broker_factories(&self) -> Vec<Self> {
         let Some(failover) = &self.url.failover else { return vec![self.clone()] };
         let brokers = failover.usable_brokers(&self.connect_options());
@@ -337,6 +348,7 @@ where
     /// Returns a factory with the same options for the single broker at `address`.
     fn for_broker(&self, address: &str) -> Self {
         let (scheme, target) = split_scheme(address);
+
         let url = FactoryUrl {
             provider_options: None,
             address: address.to_owned(),
@@ -346,6 +358,7 @@ where
             ignored: self.url.ignored.clone(),
             options: self.url.options.clone(),
         };
+
         Self { url: Arc::new(url), connections: Arc::default(), ..self.clone() }
     }
 
@@ -356,7 +369,7 @@ where
         Self { url: Arc::new(url), ..self }
     }
 
-    /// Returns a factory that never moves to a listed broker, unless its URL has `updateURIsSupported=true`.
+    /// Returns a factory that never fails over to a broker that another broker has announced, unless the URL has `updateURIsSupported=true`.
     fn ignoring_broker_lists(self) -> Self {
         let Some(failover) = &self.url.failover else { return self };
         let failover = Some(failover.ignoring_lists_by_default());
@@ -400,19 +413,22 @@ where
     /// # Errors
     /// Fails if the broker would always reject the message.
     fn check_send(&self, message: &Message) -> Result<(), ProviderError> {
-        // An embedded broker that is not running is an outage, which an outbox exists to outlast.
+        // An embedded broker has no provider while it is not running. That is an outage, during which an outbox must still accept messages.
         if let Ok(provider) = self.provider() {
             provider.check_send(message)?;
         }
+
         let Some(capabilities) = *self.capabilities.lock() else { return Ok(()) };
         if let Some(missing) = capabilities.missing_for(message) {
             return Err(ProviderError::Unsupported(missing));
         }
+
         if !capabilities.has(Capability::Scheduling)
             && Schedule::of(message)?.is_some_and(|schedule| schedule.is_recurring())
         {
             return Err(ProviderError::Unsupported(Capability::Scheduling));
         }
+
         Ok(())
     }
 
@@ -432,17 +448,20 @@ where
             Err(_) if self.is_embedded() && !cursor.is_default() => return Err(cursor.refusal()),
             Err(_) => {}
         }
+
         if cursor.group.is_some() && destination.is_topic() && kind.name().is_none() {
             return Err(format!(
                 "`consumer_group` needs a queue or a named subscription, because each subscriber of `{destination}` \
                  gets every message; use `queue`, or set `subscription`"
             ));
         }
+
         Ok(())
     }
 
-    /// Returns the constant facts about the broker. They are those of Corriere's own while an embedded broker has not
-    /// started, and for an invalid URL.
+    /// Returns the constant facts about the broker.
+    ///
+    /// If an embedded broker has not started yet, or if the URL is invalid, this method returns the profile of Corriere's own broker.
     fn profile(&self) -> &Profile {
         if let Some(profile) = self.profile.get() {
             return profile;
@@ -451,7 +470,9 @@ where
         self.profile.get_or_init(|| provider.profile())
     }
 
-    /// Returns whether the latest connection had `capability`. Before the first one, the provider's profile decides.
+    /// Returns whether the latest connection had `capability`.
+    ///
+    /// If the factory has not connected yet, the answer comes from the provider's profile.
     fn may_have(&self, capability: Capability) -> bool {
         match *self.capabilities.lock() {
             Some(capabilities) => capabilities.has(capability),

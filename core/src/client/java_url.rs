@@ -1,7 +1,6 @@
-//! Lets the URL of a Java service work as it is pasted.
+//! Accepts a connection URL that was copied unchanged from a Java service.
 //!
-//! An option that only tunes ActiveMQ's Java client is dropped, and named in one warning. One that changes a guarantee or
-//! security is refused, unless it asks for what this client does anyway.
+//! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An option that affects a guarantee or security is refused, unless its value matches what this client does anyway.
 
 use crate::broker_url::{failover_list, is_openwire, split_options};
 use crate::error::UrlError;
@@ -10,7 +9,7 @@ use crate::url_option::UrlOptionError;
 /// The prefixes with which Java passes an option on to a socket, or to each broker of a list.
 const TRANSPORT_PREFIXES: [&str; 4] = ["nested.", "discovered.", "transport.", "socket."];
 
-/// The options without an effect here, by their prefix. The spelling is ActiveMQ's.
+/// The options that have no effect in this client, grouped by prefix. The names are spelled as in ActiveMQ.
 const TUNING: &[(&str, &str)] = &[
     (
         "",
@@ -85,7 +84,7 @@ const GUARDED: &[GuaranteeOption] = &[
     },
 ];
 
-/// The options of Artemis's own client, and what takes their place.
+/// The options of Artemis's own client, each with advice on what to use instead.
 const ARTEMIS: &[(&str, &str)] = &[
     (
         "ha reconnectAttempts initialConnectAttempts failoverAttempts retryInterval retryIntervalMultiplier \
@@ -108,7 +107,7 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Translates `url`. The URLs of other brokers lose no options. `url` must have no credentials before a host.
+    /// Removes the Java-only options from `url`. Only OpenWire URLs lose options. `url` must not have credentials before a host.
     pub(super) fn of(url: &str) -> Result<Self, UrlError> {
         let (address, query) = split_options(url);
         if address.starts_with("(tcp://") {
@@ -116,6 +115,7 @@ impl Translation {
             let reason = "expected `failover:(tcp://HOST:PORT,tcp://HOST:PORT)`, without the options of Artemis's own client";
             return Err(UrlError::Failover { url, reason });
         }
+
         let (address, broker_queries) = without_broker_options(address);
         let mut translation = Self { url: address, ignored: Vec::new() };
         for query in broker_queries {
@@ -125,10 +125,12 @@ impl Translation {
                 return Err(UrlError::Failover { url: translation.url, reason });
             }
         }
+
         let kept = translation.filter_options(query)?.join("&");
         translation.url = format!("{}?{kept}", translation.url);
         translation.ignored.sort_unstable();
         translation.ignored.dedup();
+
         Ok(translation)
     }
 
@@ -138,19 +140,22 @@ impl Translation {
         if !is_openwire(&self.url) {
             return Ok(options.collect());
         }
+
         let mut kept = Vec::new();
         for option in options {
             // The URL may have been copied from XML.
             let option = option.strip_prefix("amp;").unwrap_or(option);
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             let bare = TRANSPORT_PREFIXES.iter().fold(name, |name, prefix| name.trim_start_matches(prefix));
+
             if let Some((option, expected)) = artemis_option(name) {
                 // Artemis also separates options with semicolons, and the next one could be a password.
                 let value = value.split(';').next().unwrap_or_default().to_owned();
                 return Err(UrlOptionError::Value { url: self.url.clone(), option, value, expected });
             }
+
             if value.contains('=') || value.contains("://") {
-                // A wrong separator has made another option or broker a part of this value, which must not vanish with it.
+                // Because of a wrong separator, this value contains another option or a broker URL. Dropping the option would silently drop that text too.
                 kept.push(option);
             } else if let Some(guarded) = GUARDED.iter().find(|guarded| guarded.name == bare) {
                 if !value.split(',').any(|item| Some(item) == guarded.honoured) {
@@ -169,6 +174,7 @@ impl Translation {
                 kept.push(option);
             }
         }
+
         Ok(kept)
     }
 }

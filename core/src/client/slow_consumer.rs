@@ -9,7 +9,7 @@ use tokio::sync::mpsc::{Sender, channel};
 use crate::destination::Destination;
 use crate::panic::catch_panic_sync;
 
-/// A consumer that is stalled: messages are waiting, but its prefetch window is full of unacknowledged ones.
+/// A stalled consumer. Messages are waiting for the consumer, but its prefetch window is full of messages that it has not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SlowConsumer {
@@ -28,8 +28,9 @@ const MAX_QUEUED_EVENTS: usize = 64;
 pub(super) struct SlowConsumerNotifier(Mutex<Option<Sender<SlowConsumer>>>);
 
 impl SlowConsumerNotifier {
-    /// Runs `hook` on a dedicated task, because the notifying thread may hold locks that the hook needs. The
-    /// task ends when `self` is dropped or the hook is replaced.
+    /// Runs `hook` on a dedicated task, because the notifying thread may hold locks that the hook needs.
+    ///
+    /// The task ends when `self` is dropped or the hook is replaced.
     pub(super) fn set(&self, runtime: &Handle, hook: impl Fn(&SlowConsumer) + Send + Sync + 'static) {
         let (sender, mut events) = channel(MAX_QUEUED_EVENTS);
         runtime.spawn(async move {

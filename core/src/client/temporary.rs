@@ -32,8 +32,9 @@ impl TemporaryDestination {
         &self.destination
     }
 
-    /// Deletes the destination and its messages. The broker rejects any further sends to the destination.
-    /// Once the future has been polled, dropping it does not cancel the deletion.
+    /// Deletes the destination and its messages.
+    ///
+    /// The broker rejects any further sends to the destination. Once the future has been polled, dropping it does not cancel the deletion.
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`](crate::provider::ProviderError::InvalidDestination) if

@@ -267,8 +267,9 @@ const BACKOFF_MULTIPLIER: f64 = 5.0;
 /// ActiveMQ's default for `collisionAvoidancePercent`.
 const COLLISION_AVOIDANCE_PERCENT: u8 = 15;
 
-/// Derives the redelivery jitter from `useCollisionAvoidance` and `collisionAvoidancePercent`. Setting the
-/// percentage enables jitter unless `useCollisionAvoidance` is explicitly `false`.
+/// Derives the redelivery jitter from `useCollisionAvoidance` and `collisionAvoidancePercent`.
+///
+/// Setting the percentage enables jitter unless `useCollisionAvoidance` is explicitly `false`.
 fn jitter_percent(options: &Options) -> Option<u8> {
     match (options.collision_avoidance, options.collision_avoidance_percent) {
         (Some(false), _) => Some(0),
@@ -289,11 +290,13 @@ fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> 
     let refuse = |option, value: &str, expected| {
         Err(UrlOptionError::Value { url: address.to_owned(), option, value: value.to_owned(), expected })
     };
+
     if options.creation.is_off && has_implicit_destinations(address) {
         let expected = "`true`, because on this broker a client cannot turn off `create_destinations`; Corriere's broker \
                         has `broker.auto_create`, and ActiveMQ the `admin` permission";
         return refuse(CREATE_DESTINATIONS, "false", expected);
     }
+
     for (option, capability) in
         [(SCHEDULER_SUPPORT, Capability::Scheduling), (DUPLICATE_DETECTION, Capability::DuplicateIds)]
     {
@@ -301,15 +304,19 @@ fn check_effect(address: &str, options: &Options) -> Result<(), UrlOptionError> 
             return refuse(option, "true", "it only in the URL of ActiveMQ");
         }
     }
+
     Ok(())
 }
 
-/// Refuses credentials before a host, and a password that is not an option of its own. The other errors would quote them.
+/// Refuses a URL that has credentials before a host, or a password that is not a separate option.
+///
+/// This check must come first, because the other errors would quote these secrets.
 fn check_secrets(url: &str) -> Result<(), UrlError> {
     let brokers = failover_list(url).map_or("", |list| &url[list]);
     if let Some(url) = redact_user_info(url).or_else(|| brokers.split(',').find_map(redact_user_info)) {
         return Err(UrlError::UserInfo { url });
     }
+
     let (address, query) = split_options(url);
     let options = query.split('&').filter_map(|option| option.split_once('='));
     let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
@@ -334,7 +341,7 @@ fn prefetch(value: &str) -> Result<u32, &'static str> {
     }
 }
 
-/// Rejects the schemes for which a list of the available providers would not help.
+/// Rejects the schemes that need more specific advice than a list of the available providers.
 fn check_scheme(address: &str) -> Result<(), UrlError> {
     let scheme = address.split(':').next().unwrap_or_default();
     let reason = if let Some(replacement) = replacement_for(scheme) {
@@ -353,8 +360,10 @@ impl FactoryUrl {
         let rewritten = without_database_login(url).or_else(|| crate::amqp_url::normalize(url));
         let url = rewritten.as_deref().unwrap_or(url);
         check_secrets(url)?;
+
         let Translation { url, ignored } = Translation::of(url)?;
         let url = url.as_str();
+
         let (address, _) = split_options(url);
         let no_scheme = || UrlError::NoScheme { url: address.to_owned() };
         let (scheme, target) = address.split_once(':').ok_or_else(no_scheme)?;
@@ -365,6 +374,7 @@ impl FactoryUrl {
         if target.trim_matches('/').is_empty() {
             return Err(UrlError::NoTarget { url: address.to_owned() });
         }
+
         let (client_options, provider_options) = partition_options(url);
         let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) || is_discovery(address) {
             let (mut failover, rest) = FailoverUrl::parse(address, &client_options)?;
@@ -376,11 +386,13 @@ impl FactoryUrl {
         } else {
             (None, None)
         };
+
         let mut options = Options::default();
         read_options(address, &rest.unwrap_or(client_options), OPTIONS, &[PASSWORD], &mut options)?;
         if options.password.is_some() && options.password_source.is_some() {
             return Err(UrlError::TwoPasswords { url: address.to_owned() });
         }
+
         let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
         let has_login = options.user.is_some()
             || options.password.is_some()
@@ -401,6 +413,7 @@ impl FactoryUrl {
             return Err(tls_error("a TLS private key requires `tls.certificate`"));
         }
         check_effect(address, &options)?;
+
         match options.uses_backoff {
             Some(true) => _ = policy(&mut options).backoff_multiplier.get_or_insert(Some(BACKOFF_MULTIPLIER)),
             Some(false) => policy(&mut options).backoff_multiplier = Some(None),
@@ -409,6 +422,7 @@ impl FactoryUrl {
         if let Some(percent) = jitter_percent(&options) {
             policy(&mut options).jitter_percent = Some(percent);
         }
+
         Ok(Self {
             address: address.to_owned(),
             scheme: scheme.to_ascii_lowercase(),

@@ -46,8 +46,9 @@ pub fn put_option<T>(
     value.map_or(Ok(()), |value| put(out, value))
 }
 
-/// Encodes a list of optional attributes. Each `Some` value is written with a one-byte tag, which is its
-/// index in `values` plus 1. A zero tag terminates the list.
+/// Encodes a list of optional attributes.
+///
+/// Each `Some` value is written with a one-byte tag, which is its index in `values` plus 1. A zero tag terminates the list.
 pub fn put_attributes(out: &mut Vec<u8>, values: &[Option<&[u8]>]) -> Result<(), TooLong> {
     for (tag, value) in (1..).zip(values) {
         if let Some(value) = value {

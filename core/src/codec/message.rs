@@ -47,8 +47,9 @@ impl Summary {
     }
 }
 
-/// Appends a message to `out` in the journal's binary format, which later versions of Corriere can read. The
-/// delivery count is not encoded. Returns `None` if a field is longer than 4 GiB.
+/// Appends a message to `out` in the journal's binary format, which later versions of Corriere can read.
+///
+/// The delivery count is not encoded. Returns `None` if a field is longer than 4 GiB.
 #[must_use]
 pub fn encode_message(out: &mut Vec<u8>, message: &Message) -> Option<()> {
     let mut summary = Vec::new();
@@ -80,6 +81,7 @@ pub fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), TooLong> 
     put_option(out, headers.message_type.as_deref(), put_text)?;
     put_option(out, headers.preserved_id.as_deref(), put_text)?;
     put_option(out, amqp_sections(message), |out, sections| put_bytes(out, sections))?;
+
     put_map(out, message.properties().len(), message.properties().iter())?;
     put_body(out, message.body())
 }
@@ -105,11 +107,13 @@ pub fn read_message(summary: Summary, payload: &Bytes) -> Result<Message, Decode
         message_id: summary.message_id,
         delivery_count: 0,
     };
+
     let amqp_sections = fields.option(|fields| fields.shared_bytes(payload))?;
     let mut properties = Vec::new();
     read_map(fields, payload, |name, value| properties.push((name, value)))?;
     let mut message = Message::new(read_body(fields, payload)?);
     fields.finish()?;
+
     *message.headers_mut() = headers;
     set_amqp_sections(&mut message, amqp_sections);
     for (name, value) in properties {
@@ -136,6 +140,7 @@ pub fn read_destination(fields: &mut FieldReader<'_>) -> Result<Destination, Dec
         3 => DestinationKind::TemporaryTopic,
         _ => return Err("unknown destination kind"),
     };
+
     let name = fields.text()?;
     // A name with a scheme or options would parse as a different destination.
     Destination::parse(name, kind)

@@ -43,6 +43,7 @@ impl Options {
                     expected,
                 }
             };
+
             if option == CONSUMER_PREFETCH {
                 let prefetch = value.parse().ok().filter(|prefetch| *prefetch <= MAXIMUM_PREFETCH);
                 set(&mut options.consumer_prefetch, prefetch, "a number of messages from 0 to 32767")
@@ -74,12 +75,14 @@ impl Options {
                 });
             }
         }
+
         Ok(options)
     }
 }
 
-/// Stores a parsed value in `option`. Fails if parsing failed (`value` is `None`) or the option is already
-/// set. The error describes the expected input.
+/// Stores a parsed value in `option`.
+///
+/// Fails if parsing failed (`value` is `None`) or the option is already set. The error describes the expected input.
 fn set<T>(option: &mut Option<T>, value: Option<T>, expected: &'static str) -> Result<(), &'static str> {
     option.replace(value.ok_or(expected)?).map_or(Ok(()), |_| Err("the option only once"))
 }

@@ -28,6 +28,7 @@ impl Destination {
     pub(super) fn parse_composite(default: DestinationKind, text: &str) -> Result<Self, DestinationError> {
         let mut members: Vec<Self> = Vec::new();
         let mut joined = String::new();
+
         for part in text.split(',').map(str::trim) {
             let (kind, name) = DestinationKind::split(part).unwrap_or((default, part));
             if kind.is_temporary() || default.is_temporary() {
@@ -37,6 +38,7 @@ impl Destination {
                 return Err(invalid_name(text, "a member of the composite is empty"));
             }
             check_name(name)?;
+
             let member = Self::single(kind, name);
             match members.first() {
                 _ if members.contains(&member) => continue,
@@ -49,6 +51,7 @@ impl Destination {
             }
             members.push(member);
         }
+
         let first = members.swap_remove(0);
         Ok(if members.is_empty() {
             first
@@ -111,7 +114,7 @@ pub impl Destination
 where
     Self: Sized,
 {
-    /// Returns the queue for this destination's dead letters, unless a consumer or the broker's configuration names another.
+    /// Returns the default dead-letter queue for this destination. A consumer or the broker's configuration can name a different queue.
     ///
     /// # Errors
     /// Fails if the name would be too long.

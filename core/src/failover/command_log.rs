@@ -30,8 +30,9 @@ pub(super) struct Entry {
 }
 
 impl CommandLog {
-    /// Appends a command. Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome`
-    /// is set, the receipt reports that outcome instead of the broker's response.
+    /// Appends a command.
+    ///
+    /// Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome` is set, the receipt reports that outcome instead of the broker's response.
     pub(super) fn push(&mut self, command: Command, fixed_outcome: Option<Outcome>) -> (u64, Receipt) {
         let (confirmer, receipt) = Receipt::pending();
         let confirmer = Some(confirmer);

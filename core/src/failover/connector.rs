@@ -45,8 +45,9 @@ impl Connector {
             .map_err(|_| self.unreachable(format!("no broker was available within {limit:?} (`timeout`)")))?
     }
 
-    /// Opens a new connection after the connection to the broker `failed` was lost. `failures` determines the
-    /// backoff before the first attempt (see `State::failures_without_progress`).
+    /// Opens a new connection after the connection to the broker `failed` was lost.
+    ///
+    /// `failures` determines the backoff before the first attempt (see `State::failures_without_progress`).
     pub(super) async fn reconnect(
         &self,
         failed: &str,
@@ -59,13 +60,15 @@ impl Connector {
         self.retry(self.url.maximum_attempts, Some(failed)).await
     }
 
-    /// Waits until a priority broker accepts a connection. Never completes if `current` is a priority broker
-    /// or if no priority brokers are configured.
+    /// Waits until a priority broker accepts a connection.
+    ///
+    /// Never completes if `current` is a priority broker or if no priority brokers are configured.
     pub(super) async fn connect_to_priority_broker(&self, current: String) -> (Link, Inbox) {
         let brokers = &self.url.priority_brokers;
         if brokers.is_empty() || brokers.contains(&current) {
             return pending().await;
         }
+
         loop {
             sleep(PRIORITY_CHECK_INTERVAL).await;
             for broker in brokers {
@@ -78,14 +81,15 @@ impl Connector {
 
     async fn retry(&self, limit: Option<u32>, failed: Option<&str>) -> Result<(Link, Inbox), ProviderError> {
         let mut attempts = 0_u32;
-        // A token that has just expired may be renewed a moment later. A fixed password stays wrong.
+        // If a token has just expired, the password source may return a renewed token a moment later. A fixed password that was rejected stays wrong.
         let may_be_renewed = failed.is_some() && self.options.password_source.is_some();
+
         loop {
             let mut errors = Vec::new();
             for broker in self.candidates(failed) {
                 match Link::open(&self.url, &broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
-                    // Only a configured broker can end the retries.
+                    // An error from a learned broker never ends the retries. Only a configured broker can end them.
                     Err(error) if !self.url.brokers.contains(&broker) => errors.push(error.to_string()),
                     Err(error @ ProviderError::Security { .. }) if !may_be_renewed => return Err(error),
                     // During a reconnect, the holder of the client id is usually the failed link.
@@ -95,6 +99,7 @@ impl Connector {
                     Err(error) => errors.push(error.to_string()),
                 }
             }
+
             attempts = attempts.saturating_add(1);
             let errors = errors.join("; ");
             if limit.is_some_and(|limit| attempts >= limit) {
@@ -103,12 +108,14 @@ impl Connector {
             if attempts.is_multiple_of(self.url.warning_attempts) {
                 tracing::warn!(url = self.url.address, attempts, errors, "no broker is available; retrying");
             }
+
             sleep(self.url.delay(attempts - 1)).await;
         }
     }
 
-    /// Returns the brokers in the order in which to try them. The failed broker comes last, because an
-    /// attempt to reach a host that is down blocks until it times out. Configured brokers precede learned ones.
+    /// Returns the brokers in the order in which to try them.
+    ///
+    /// The failed broker comes last, because an attempt to reach a host that is down blocks until it times out. Configured brokers precede learned ones.
     fn candidates(&self, failed: Option<&str>) -> Vec<String> {
         let random = RandomState::new();
         let mut brokers = self.url.usable_brokers(&self.options);

@@ -22,8 +22,9 @@ pub(super) struct Link {
     runtime: Handle,
 }
 
-/// The receiving half of a connection to one broker. Command results and deliveries share one channel, so
-/// that a receipt never completes before the deliveries that the broker sent ahead of it.
+/// The receiving half of a connection to one broker.
+///
+/// Command results and deliveries share one channel, so that a receipt never completes before the deliveries that the broker sent ahead of it.
 #[derive(Debug)]
 pub(super) struct Inbox {
     pub(super) broker: String,
@@ -50,8 +51,9 @@ impl Link {
         Ok((link, Inbox { broker: broker.to_owned(), inputs }))
     }
 
-    /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`. `key` identifies the
-    /// command that the result belongs to.
+    /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`.
+    ///
+    /// `key` identifies the command that the result belongs to.
     pub(super) fn watch(&self, key: u64, receipt: Receipt) {
         let inputs = self.inputs.clone();
         self.runtime.spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });

@@ -48,7 +48,7 @@ impl FailoverProvider {
 
 #[async_trait]
 impl Provider for FailoverProvider {
-    /// The brokers are of one kind, but each may have other capabilities.
+    /// Returns the first broker's profile without its capabilities. All brokers are of the same kind, but their capabilities may differ.
     fn profile(&self) -> Profile {
         let first = self.providers().next().map_or(Profile::CORRIERE, |provider| provider.profile());
         Profile { capabilities: None, ..first }
@@ -103,9 +103,11 @@ impl Provider for FailoverProvider {
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let connector = Connector::new(self.0.clone(), options)?;
         let (link, inbox) = connector.connect().await?;
+
         // An XA branch can outlive its link, so only its transaction manager can decide how to continue.
         let capabilities = link.connection.capabilities().without(Capability::DistributedTransactions);
         let dead_letter_queue = link.connection.dead_letter_queue();
+
         let state = Arc::new(Mutex::new(State::new(link, &self.0)));
         let supervisor = Supervisor { connector, state: Arc::clone(&state), sink };
         let task = tokio::spawn(supervisor.run(inbox)).abort_handle();
@@ -115,8 +117,9 @@ impl Provider for FailoverProvider {
 
 #[derive(Debug)]
 struct FailoverConnection {
-    /// The capabilities of the first broker that the client connected to, except that XA is disabled. The
-    /// other brokers are assumed to have the same capabilities.
+    /// The capabilities of the first broker that the client connected to, except that XA is disabled.
+    ///
+    /// The other brokers are assumed to have the same capabilities.
     capabilities: Capabilities,
     dead_letter_queue: Option<Destination>,
     state: Arc<Mutex<State>>,

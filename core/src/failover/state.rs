@@ -26,11 +26,13 @@ use crate::provider::{
     AckKind, Command, Confirmation, Dispatch, Event, ProviderConnection, ProviderError, Receipt,
 };
 
-/// The number of connection failures after which a pending request fails instead of being replayed. The limit
-/// prevents an endless loop if the request itself causes the failures.
+/// The number of connection failures after which a pending request fails instead of being replayed.
+///
+/// The limit prevents an endless loop if the request itself causes the failures.
 const MAX_INTERRUPTIONS: u32 = 12;
-/// During an outage, new sends are rejected once the command log holds this many commands. A cancelled send
-/// stays in the log, so without a limit, callers that time out and retry could exhaust memory.
+/// During an outage, new sends are rejected once the command log holds this many commands.
+///
+/// A cancelled send stays in the log, so without a limit, callers that time out and retry could exhaust memory.
 const MAX_WAITING_COMMANDS: usize = 65_536;
 
 const DONE: Outcome = Ok(Confirmation::Done);
@@ -45,8 +47,9 @@ pub(super) struct State {
     is_closed: bool,
     log: CommandLog,
     subscriptions: Subscriptions,
-    /// The open transactions that can still commit. A transaction is removed from the set if one of its sends
-    /// or acks may have been lost, for example because the connection failed.
+    /// The open transactions that can still commit.
+    ///
+    /// A transaction is removed from the set if one of its sends or acks may have been lost, for example because the connection failed.
     intact_transactions: HashSet<TransactionId>,
     address: String,
     timeout: Option<Duration>,
@@ -74,6 +77,7 @@ impl State {
         if self.is_closed {
             return Receipt::ready(Err(ProviderError::ConnectionLost));
         }
+
         self.subscriptions.on_command(&mut command);
         let mut fixed_outcome = None;
         match &mut command {
@@ -116,20 +120,22 @@ impl State {
             }
             _ => {}
         }
+
         if transaction(&command).is_some_and(|id| !self.intact_transactions.contains(id)) {
             return Receipt::ready(DONE);
         }
         self.forward(command, fixed_outcome, is_awaited)
     }
 
-    /// Submits a command to the current broker. During an outage, a replayable command waits in the
-    /// `CommandLog`, and any other command completes immediately. If `fixed_outcome` is set, the caller
-    /// receives it instead of the broker's response.
+    /// Submits a command to the current broker.
+    ///
+    /// During an outage, a replayable command waits in the `CommandLog`, and any other command completes immediately. If `fixed_outcome` is set, the caller receives it instead of the broker's response.
     fn forward(&mut self, command: Command, fixed_outcome: Option<Outcome>, is_awaited: bool) -> Receipt {
         let role = role(&command);
         if role == Role::Close {
             self.close_resources(&command);
         }
+
         let is_repeatable = matches!(role, Role::Open | Role::Request);
         let Some(link) = &self.link else {
             return if is_repeatable {
@@ -142,6 +148,7 @@ impl State {
             link.connection.submit_oneway(command);
             return Receipt::ready(DONE);
         }
+
         let mut receipt = link.connection.submit(command.clone());
         // Asynchronous sends and the work of a transaction usually complete at once, and need no log entry.
         if matches!(command, Command::Send(_)) || transaction(&command).is_some() {
@@ -151,6 +158,7 @@ impl State {
                 Poll::Pending => {}
             }
         }
+
         let (key, logged) = self.log.push(command, fixed_outcome);
         link.watch(key, receipt);
         logged
@@ -173,8 +181,9 @@ impl State {
         self.log.resolve(decide).iter().for_each(|command| self.forget(command));
     }
 
-    /// Cleans up after an abandoned `command`. Removes any subscription that the command opened. If the
-    /// command belongs to a transaction, that transaction can no longer commit.
+    /// Cleans up after an abandoned `command`.
+    ///
+    /// Removes any subscription that the command opened. If the command belongs to a transaction, that transaction can no longer commit.
     fn forget(&mut self, command: &Command) {
         if let Some(subscription) = opened_subscription(command) {
             self.subscriptions.remove(subscription);
@@ -204,8 +213,9 @@ impl State {
         self.intact_transactions.is_empty() && !self.log.entries.values().any(Entry::is_pending)
     }
 
-    /// Returns how many times in a row the connection has failed again before the broker responded to a
-    /// replayed command. If the count differs between commands, returns the highest.
+    /// Returns how many times in a row the connection has failed again before the broker responded to a replayed command.
+    ///
+    /// If the count differs between commands, returns the highest.
     pub(super) fn failures_without_progress(&self) -> u32 {
         self.log.entries.values().map(|entry| entry.interruptions.saturating_sub(1)).max().unwrap_or(0)
     }
@@ -225,13 +235,15 @@ impl State {
         }
     }
 
-    /// Handles the broker's response to the command that is stored in the log under `key`. Returns an event
-    /// for the application if the command failed to reopen a resource, such as a consumer, after a reconnect.
+    /// Handles the broker's response to the command that is stored in the log under `key`.
+    ///
+    /// Returns an event for the application if the command failed to reopen a resource, such as a consumer, after a reconnect.
     pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
         let mut entry = self.log.entries.remove(&key)?;
         let was_restored = !entry.is_pending();
         let error = outcome.as_ref().err().cloned();
         entry.complete(outcome);
+
         match (role(&entry.command), error) {
             (Role::Open, None) => _ = self.log.entries.insert(key, entry),
             (Role::Open, Some(error)) => {
@@ -246,17 +258,19 @@ impl State {
             }
             _ => {}
         }
+
         None
     }
 
-    /// Drops the current broker connection and completes the commands that cannot be replayed. Returns the
-    /// events to report to the application. `is_planned` means that the connection still works and the client
-    /// is switching to a priority broker.
+    /// Drops the current broker connection and completes the commands that cannot be replayed.
+    ///
+    /// Returns the events to report to the application. `is_planned` means that the connection still works and the client is switching to a priority broker.
     pub(super) fn interrupt(&mut self, is_planned: bool) -> Vec<Event> {
         if let Some(link) = self.link.take().filter(|_| is_planned) {
             drop(link.connection.submit(Command::Close));
         }
         self.intact_transactions.clear();
+
         let mut events = vec![self.subscriptions.interrupt()];
         self.resolve(|entry| {
             entry.interruptions = entry.interruptions.saturating_add(1);
@@ -283,6 +297,7 @@ impl State {
                 )),
             }
         });
+
         events
     }
 
@@ -291,12 +306,13 @@ impl State {
         let now = Instant::now();
         let timeout = self.timeout;
         let url = self.address.clone();
+
         self.resolve(|entry| {
             let limit = match &entry.command {
                 Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
                 // A transaction expires through its sends, which report the timeout to the application.
                 Command::Begin { .. } => return None,
-                // A session ignores the outcome for its internal producer, and uses it for all later sends.
+                // A session ignores the result of opening its internal producer, and uses the producer for all later sends. The command must therefore stay in the log.
                 Command::OpenProducer { destination: None, .. } => {
                     entry.complete(DONE);
                     return None;
@@ -317,6 +333,7 @@ impl State {
             self.terminate();
             return false;
         }
+
         for (key, entry) in &mut self.log.entries {
             entry.waiting_since = None;
             let mut command = entry.command.clone();
@@ -327,6 +344,7 @@ impl State {
                 Command::OpenProducer { destination, .. } if !entry.is_pending() => *destination = None,
                 _ => {}
             }
+
             let receipt = match command {
                 Command::Send(send) if entry.interruptions > 0 => link.connection.resend(send),
                 command => link.connection.submit(command),
@@ -334,6 +352,7 @@ impl State {
             link.watch(*key, receipt);
             grant.into_iter().for_each(|grant| link.connection.submit_oneway(grant));
         }
+
         self.link = Some(link);
         true
     }

@@ -27,8 +27,9 @@ struct Subscription {
     survives_link: bool,
     /// The subscription's current [epoch](Dispatch::epoch), as the application sees it.
     epoch: u32,
-    /// The value of `epoch` at the last reconnect. The broker's epochs restart at 0 after a reconnect, so
-    /// this offset is added to the epoch of each dispatch.
+    /// The value of `epoch` at the last reconnect.
+    ///
+    /// The broker's epochs restart at 0 after a reconnect, so this offset is added to the epoch of each dispatch.
     epoch_offset: u32,
 }
 
@@ -42,8 +43,9 @@ pub(super) struct AckTranslation {
 }
 
 impl Subscriptions {
-    /// Updates the subscription state for `command`. If the command carries a delivery number, translates it
-    /// to the numbering of the current broker connection.
+    /// Updates the subscription state for `command`.
+    ///
+    /// If the command carries a delivery number, translates it to the numbering of the current broker connection.
     pub(super) fn on_command(&mut self, command: &mut Command) {
         match command {
             Command::OpenSubscription(subscribe) => {
@@ -76,17 +78,19 @@ impl Subscriptions {
         }
     }
 
-    /// Converts the range of `ack` to the delivery numbers of the current broker connection. Deliveries from
-    /// before the last reconnect are dropped from the range.
+    /// Converts the range of `ack` to the delivery numbers of the current broker connection.
+    ///
+    /// Deliveries from before the last reconnect are dropped from the range.
     pub(super) fn translate(&mut self, ack: &mut Ack) -> AckTranslation {
         let open = self.open.get_mut(&ack.subscription);
         let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
         let is_incomplete =
             ack.first <= self.offset && !is_release && open.as_ref().is_none_or(|open| open.survives_link);
+
         ack.first = ack.first.saturating_sub(self.offset);
         ack.last = ack.last.saturating_sub(self.offset);
-        // A consumer discards its prefetched messages with every release, even that of a stale delivery. The
-        // broker must then dispatch those messages again.
+
+        // A consumer discards its prefetched messages whenever it releases a delivery, even if the delivery is stale. The broker must then dispatch the discarded messages again.
         if let Some(open) = open.filter(|_| is_release) {
             open.epoch = open.epoch.wrapping_add(1);
             return AckTranslation { is_relevant: true, is_incomplete };
@@ -113,9 +117,9 @@ impl Subscriptions {
         self.open.remove(&subscription);
     }
 
-    /// Marks all deliveries as stale, and names the subscriptions that must discard their prefetched
-    /// messages. Pull consumers are excluded: a `receive` call has already spent its credit on the buffered
-    /// message, so it would not get a replacement.
+    /// Marks all deliveries as stale, and names the subscriptions that must discard their prefetched messages.
+    ///
+    /// Pull consumers are excluded: a `receive` call has already spent its credit on the buffered message, so it would not get a replacement.
     pub(super) fn interrupt(&mut self) -> Event {
         self.offset = self.highest_number;
         let requeued =
@@ -123,9 +127,9 @@ impl Subscriptions {
         Event::Interrupted { requeued: requeued.map(|(id, _)| *id).collect(), last_number: self.offset }
     }
 
-    /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can
-    /// be replayed after a reconnect. Also returns a `GrantCredit` command if the subscription has unused
-    /// credit.
+    /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can be replayed after a reconnect.
+    ///
+    /// Also returns a `GrantCredit` command if the subscription has unused credit.
     pub(super) fn restore(&mut self, subscribe: &mut Subscribe) -> Option<Command> {
         let open = self.open.get_mut(&subscribe.subscription)?;
         open.epoch_offset = open.epoch;

@@ -1,6 +1,6 @@
-//! The background task of a failover connection. It relays the broker's deliveries, events and responses, and
-//! reconnects after a failure. Only this task calls the application's sink, and never while `State` is
-//! locked.
+//! The background task of a failover connection.
+//!
+//! It relays the broker's deliveries, events and responses, and reconnects after a failure. Only this task calls the application's sink, and never while `State` is locked.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -37,8 +37,10 @@ impl Supervisor {
             if replacement.is_some() {
                 _ = timeout(IDLE_TIMEOUT, self.relay(&mut inbox, true)).await;
             }
+
             let events = self.state.lock().interrupt(replacement.is_some());
             events.into_iter().for_each(|event| self.sink.notify(event));
+
             let replacement = match replacement {
                 Some(opened) => Some(opened),
                 None => self.reconnect(&inbox.broker).await,
@@ -47,14 +49,16 @@ impl Supervisor {
             if !self.state.lock().resume(link) {
                 return;
             }
+
             inbox = next;
             tracing::info!(broker = inbox.broker, "failover transport reconnected");
             self.sink.notify(Event::Resumed);
         }
     }
 
-    /// Relays the broker's deliveries, events and responses until the link fails. If `until_idle` is set,
-    /// also returns once there are no pending requests or open transactions. Cancel safe.
+    /// Relays the broker's deliveries, events and responses until the link fails.
+    ///
+    /// If `until_idle` is set, also returns once there are no pending requests or open transactions. Cancel safe.
     async fn relay(&self, inbox: &mut Inbox, until_idle: bool) {
         while !(until_idle && self.state.lock().is_idle()) {
             match inbox.inputs.recv().await {
@@ -79,8 +83,9 @@ impl Supervisor {
         }
     }
 
-    /// Opens a new connection after the connection to the broker `failed` was lost. Returns `None` if the
-    /// application closes the connection first, or if all reconnect attempts fail.
+    /// Opens a new connection after the connection to the broker `failed` was lost.
+    ///
+    /// Returns `None` if the application closes the connection first, or if all reconnect attempts fail.
     async fn reconnect(&self, failed: &str) -> Option<(Link, Inbox)> {
         let failures = self.state.lock().failures_without_progress();
         let mut reconnect = pin!(self.connector.reconnect(failed, failures));

@@ -39,10 +39,13 @@ pub(crate) struct FailoverUrl {
     pub(super) priority_brokers: Vec<String>,
     /// How long an operation waits for a broker, or `None` for no limit.
     pub(super) timeout: Option<Duration>,
-    /// The option `updateURIsSupported`. If it is unset, credentials go to a learned broker only after TLS has
-    /// verified it.
+    /// The option `updateURIsSupported`.
+    ///
+    /// If the option is unset, credentials are sent to a learned broker only after TLS has verified that broker.
     pub(super) accepts_updates: Option<bool>,
-    /// The further brokers of the latest list that a broker has sent. All connections of a factory share them.
+    /// The *learned* brokers, which are not configured but appear in the latest list that a broker has sent.
+    ///
+    /// All connections of a factory share this list.
     learned: Arc<Mutex<Vec<String>>>,
 }
 
@@ -140,8 +143,9 @@ impl FailoverUrl {
         }
     }
 
-    /// Parses a URL that has been split into `address` and `query`. Also returns the part of the query that
-    /// configures the connection, such as `jms.userName`.
+    /// Parses a URL that has been split into `address` and `query`.
+    ///
+    /// Also returns the part of the query that configures the connection, such as `jms.userName`.
     pub(crate) fn parse(address: &str, query: &str) -> Result<(Self, String), UrlError> {
         let invalid = |reason| UrlError::Failover { url: address.to_owned(), reason };
         let list = address.split_once(':').unwrap_or_default().1.trim_start_matches("//");
@@ -153,6 +157,7 @@ impl FailoverUrl {
                 invalid("expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses")
             })?
         };
+
         let mut url = Self {
             address: address.to_owned(),
             brokers,
@@ -171,9 +176,11 @@ impl FailoverUrl {
             accepts_updates: None,
             learned: Arc::default(),
         };
+
         let has_prefix = |option: &&str| option.split('=').next().is_some_and(|name| name.contains('.'));
         let (others, own): (Vec<_>, Vec<_>) = query.split('&').partition(has_prefix);
         read_options(address, &own.join("&"), OPTIONS, &[], &mut url)?;
+
         if is_discovery(address) {
             if url.accepts_updates == Some(true) || url.priority_backup {
                 return Err(invalid("`updateURIsSupported` and `priorityBackup` require a `failover:` URL"));
@@ -185,6 +192,7 @@ impl FailoverUrl {
             (false, false) => return Err(invalid("option `priorityURIs` requires `priorityBackup=true`")),
             _ => {}
         }
+
         Ok((url, others.join("&")))
     }
 
@@ -195,6 +203,7 @@ impl FailoverUrl {
         if self.accepts_updates == Some(false) || list.is_empty() {
             return;
         }
+
         let mut brokers = Vec::new();
         for url in list.split(',').take(MAX_LEARNED_BROKERS).filter_map(openwire_url) {
             let is_downgrade = sender.contains("ssl://") && !url.starts_with("ssl://");
@@ -203,12 +212,14 @@ impl FailoverUrl {
                 brokers.push(url);
             }
         }
-        // ActiveMQ rotates its list.
+
+        // Sort the list before comparing it, because ActiveMQ rotates the order.
         brokers.sort_unstable();
         brokers.dedup();
         if std::mem::replace(&mut *self.learned.lock(), brokers.clone()) == brokers {
             return;
         }
+
         if brokers.iter().all(|broker| self.trusts(broker, options)) {
             tracing::info!(url = self.address, ?brokers, "failover transport learned of other brokers");
         } else {

@@ -39,8 +39,9 @@ pub trait FromValue: Sized {
     fn from_value(value: &Value) -> Result<Self, MessageError>;
 }
 
-/// Converts a property or map entry to `T`. Returns `None` if the value is absent, or if it is null and `T`
-/// cannot represent null. `kind` and `name` identify the value in error messages.
+/// Converts a property or map entry to `T`.
+///
+/// Returns `None` if the value is absent, or if it is null and `T` cannot represent null. `kind` and `name` identify the value in error messages.
 pub(super) fn read_named<T: FromValue>(
     value: Option<&Value>,
     kind: &str,

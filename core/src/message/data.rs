@@ -150,12 +150,14 @@ impl BytesReader {
         let (prefix, rest) = rest.split_first_chunk().ok_or(MessageError::EndOfStream)?;
         let length = usize::from(u16::from_be_bytes(*prefix));
         let encoded = rest.get(..length).ok_or(MessageError::EndOfStream)?;
+
         let start = self.position + prefix.len();
         let text = modified_utf8::decode(encoded).map_err(|error| match error {
             MessageError::Encoding { offset } => MessageError::Encoding { offset: start + offset },
             other => other,
         })?;
         let text = text.into_owned();
+
         self.position = start + length;
         Ok(text)
     }

@@ -15,8 +15,9 @@ pub(super) struct Entries(Option<Arc<Inner>>);
 
 #[derive(Clone, Default)]
 struct Inner {
-    /// The entries of a small map, sorted by name. Most messages have few properties, and a vector needs a
-    /// fraction of the memory of a B-tree node.
+    /// The entries of a small map, sorted by name.
+    ///
+    /// Most messages have few properties, and a vector needs a fraction of the memory of a B-tree node.
     few: Vec<(Arc<str>, Value)>,
     /// The entries of a map that has outgrown `few`. At least one of `few` and `many` is empty.
     many: BTreeMap<Arc<str>, Value>,
@@ -43,6 +44,7 @@ impl Entries {
     pub(super) fn insert(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {
         let Inner { few, many, size } = Arc::make_mut(self.0.get_or_insert_default());
         *size += entry_size(name.as_ref(), &value);
+
         let in_few = few.iter_mut().find(|(key, _)| **key == *name.as_ref()).map(|(_, old)| old);
         if let Some(old) = in_few.or_else(|| many.get_mut(name.as_ref())) {
             *size -= entry_size(name.as_ref(), old);

@@ -71,8 +71,9 @@ pub enum MessageError {
         /// The limit in bytes.
         limit: usize,
     },
-    /// The next stream item was requested while a `byte[]` item was only partially read
-    /// (`MessageFormatException`). Finish reading the `byte[]` with `read_bytes` first.
+    /// The next stream item was requested while a `byte[]` item was only partially read (`MessageFormatException`).
+    ///
+    /// Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]
     #[non_exhaustive]
     PartlyRead {
@@ -115,8 +116,9 @@ pub enum MessageError {
 }
 
 impl MessageError {
-    /// Creates an error for a value that cannot be read as the `expected` type. Callers use
-    /// [`MessageError::at`] to name the property, map entry or stream item.
+    /// Creates an error for a value that cannot be read as the `expected` type.
+    ///
+    /// Callers use [`MessageError::at`] to name the property, map entry or stream item.
     pub(super) fn conversion(value: &Value, expected: &'static str) -> Self {
         Self::Format { location: "the value".to_owned(), found: value.type_name(), expected }
     }

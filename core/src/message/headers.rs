@@ -26,7 +26,7 @@ pub struct Priority(u8);
 
 impl Priority {
     const DEFAULT_LEVEL: u8 = 4;
-    /// The value that stands for the default level, where nobody has chosen it.
+    /// The value for a priority that the sender has not chosen. It behaves like the default level.
     const UNSET: u8 = u8::MAX;
 
     /// Creates a priority.
@@ -50,7 +50,9 @@ impl Priority {
 /// The methods of [`Priority`] that only Corriere's own crates call.
 #[ext(PriorityInternals)]
 pub impl Priority {
-    /// Returns the level, unless this is [`Priority::default`]. A broker may rank a message without a priority differently.
+    /// Returns the level that the sender has chosen, or `None` for [`Priority::default`].
+    ///
+    /// The difference matters because a broker may rank a message without a priority differently.
     fn chosen_level(self) -> Option<u8> {
         (self.0 != Self::UNSET).then_some(self.0)
     }
@@ -94,8 +96,9 @@ impl std::hash::Hash for Priority {
     }
 }
 
-/// The JMS headers. Applications set `correlation_id`, `reply_to` and `message_type`. The other headers are
-/// set automatically when the message is sent or delivered.
+/// The JMS headers.
+///
+/// Applications set `correlation_id`, `reply_to` and `message_type`. The other headers are set automatically when the message is sent or delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Headers {
@@ -105,12 +108,15 @@ pub struct Headers {
     pub delivery_mode: DeliveryMode,
     /// `JMSPriority`: the message priority, from 0 (lowest) to 9 (highest).
     pub priority: Priority,
-    /// The unique id of the send that brought the message to its broker. Brokers use it for duplicate detection
-    /// and acknowledgements. Applications read [`Headers::jms_message_id`] instead.
+    /// The unique id of the send that brought the message to its broker.
+    ///
+    /// Brokers use it for duplicate detection and acknowledgements. Applications read [`Headers::jms_message_id`] instead.
     pub message_id: Option<MessageId>,
-    /// The `JMSMessageID`, if it differs from `message_id` because the message came from an AMQP client or over a
-    /// bridge. It need not be unique, so it must never be used to detect duplicates. Sending the message through
-    /// a session clears it. The provider SPI passes it on.
+    /// The `JMSMessageID`, if it differs from `message_id`.
+    ///
+    /// The two ids differ if the message came from an AMQP client or over a bridge. The preserved id is not necessarily unique, so never use it for deduplication.
+    ///
+    /// Sending the message through a session clears this field. The provider SPI passes it on.
     pub preserved_id: Option<Arc<str>>,
     /// `JMSTimestamp`: the time the message was sent.
     pub timestamp: Timestamp,

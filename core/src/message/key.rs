@@ -1,14 +1,15 @@
 //! Represents the key of a Kafka record, which can be any bytes, as a message group.
 //!
-//! Whatever orders, inherits or stores a group therefore treats a binary key alike, on every broker.
+//! All code that orders, inherits or stores a message group therefore handles a binary key in the same way, on every broker.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
 const BINARY_PREFIX: &str = "corriere-bytes:";
 
-/// Returns the message group of a record with this key: the key itself if it is UTF-8, or else `corriere-bytes:` and its
-/// bytes in hexadecimal.
+/// Returns the message group for a record with the given key.
+///
+/// If the key is valid UTF-8, the group is the key itself. Otherwise, the group is `corriere-bytes:` followed by the key's bytes in hexadecimal.
 #[must_use]
 pub fn group_of_key(key: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(key)
@@ -16,6 +17,7 @@ pub fn group_of_key(key: &[u8]) -> Cow<'_, str> {
     {
         return text.into();
     }
+
     let mut group = String::with_capacity(BINARY_PREFIX.len() + 2 * key.len());
     group.push_str(BINARY_PREFIX);
     for byte in key {

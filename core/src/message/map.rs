@@ -50,8 +50,9 @@ impl MapBody {
         self.0.insert(name, value);
     }
 
-    /// Reads an entry as `T`. Returns `None` if the entry is missing or null. To distinguish a null entry
-    /// from a missing entry, read it as [`Value`] or `Option<_>`.
+    /// Reads an entry as `T`.
+    ///
+    /// Returns `None` if the entry is missing or null. To distinguish a null entry from a missing entry, read it as [`Value`] or `Option<_>`.
     ///
     /// # Errors
     /// See [`FromValue::from_value`].

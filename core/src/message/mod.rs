@@ -40,44 +40,54 @@ pub use value::Value;
 pub const MAX_HEADER_BYTES: usize = 128 * 1024;
 
 pub(crate) const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
-/// Name of the string property that assigns a message to a message group. A queue delivers all messages of a
-/// group to the same consumer, in order.
+/// Name of the string property that assigns a message to a message group.
+///
+/// A queue delivers all messages of a group to the same consumer, in order.
 pub const GROUP_ID: &str = "JMSXGroupID";
 /// Name of the `int` property that holds a message's sequence number within its group. A negative value
 /// closes the group.
 pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
-/// Name of the boolean property that tells a consumer it has been assigned a message group. The broker sets
-/// it on the first message that the consumer receives from that group.
+/// Name of the boolean property that tells a consumer it has been assigned a message group.
+///
+/// The broker sets it on the first message that the consumer receives from that group.
 pub const GROUP_FIRST: &str = "JMSXGroupFirstForConsumer";
-/// Name of the boolean property that a publisher sets to make a message its topic's retained message. If the
-/// body is empty, the broker deletes the topic's retained message instead.
+/// Name of the boolean property that a publisher sets to make a message its topic's retained message.
+///
+/// If the body is empty, the broker deletes the topic's retained message instead.
 pub const RETAIN: &str = "ActiveMQ.Retain";
-/// Name of the boolean property that marks a retained message when the broker replays it to a retroactive
-/// consumer. It replaces the publisher's [`RETAIN`] property.
+/// Name of the boolean property that marks a retained message when the broker replays it to a retroactive consumer.
+///
+/// It replaces the publisher's [`RETAIN`] property.
 pub const RETAINED: &str = "ActiveMQ.Retained";
-/// Name of the `long` property that holds `JMSDeliveryTime`, in milliseconds since 1970. The broker does not
-/// deliver the message before that time.
+/// Name of the `long` property that holds `JMSDeliveryTime`, in milliseconds since 1970.
+///
+/// The broker does not deliver the message before that time.
 pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
-/// Name of the string property that holds an application-assigned id for duplicate detection. The broker
-/// drops a message if its destination has recently received the same id.
+/// Name of the string property that holds an application-assigned id for duplicate detection.
+///
+/// The broker drops a message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
-/// Name of the string property that makes a message replace the one with the same value that still waits in its queue,
-/// whether that one is delayed or not.
+/// Name of the string property that makes a message replace an earlier message with the same value.
+///
+/// The earlier message is replaced if it is still waiting in the queue, whether or not it is delayed.
 pub const REPLACE_KEY: &str = "corriereReplaceKey";
-/// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`], if a
-/// message is [bridged](Message::is_bridged). The broker ignores the property if an application resends the
-/// message.
+/// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`], if a message is [bridged](Message::is_bridged).
+///
+/// The broker ignores the property if an application resends the message.
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
-/// The property in which a bridge records the `JMSMessageID` that the producer knows. It restores that id after a
-/// hop through ActiveMQ.
+/// Name of the property in which a bridge records the `JMSMessageID` that the producer knows.
+///
+/// The property is used to restore the id after the message has passed through ActiveMQ.
 pub const BRIDGE_MESSAGE_ID: &str = "bridgeMessageId";
 /// Name of the property in which a bridge records the [original id](Message::original_id) of a message.
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
-/// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message to a
-/// virtual topic's consumer queues. A bridge sets it if it forwards those queues separately.
+/// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message to a virtual topic's consumer queues.
+///
+/// A bridge sets it if it forwards those queues separately.
 pub const BRIDGE_SUBSCRIBERS_ONLY: &str = "bridgeSubscribersOnly";
-/// Name of the string property in which the broker records the destination that the producer named, if a virtual topic
-/// or a forwarding rule has copied the message elsewhere. OpenWire and STOMP have a header for it.
+/// Name of the string property that holds the destination that the producer originally named.
+///
+/// The broker sets the property if a virtual topic or a forwarding rule has copied the message to another destination. OpenWire and STOMP carry the value in a header.
 pub const FORWARDED_FROM: &str = "JMS_CorriereForwardedFrom";
 /// Name of the string property that holds the RabbitMQ exchange that a message came through, as in Spring AMQP.
 pub const RECEIVED_EXCHANGE: &str = "amqp_receivedExchange";
@@ -87,10 +97,11 @@ pub const RECEIVED_ROUTING_KEY: &str = "amqp_receivedRoutingKey";
 /// A substring that marks the connection ids and message ids generated by a bridge between brokers.
 pub const BRIDGE_MARKER: &str = "~bridge~";
 
-/// A message: a body, standard *headers* such as its id and priority, and *properties*, which are your own named values.
+/// A message, which consists of a body, headers and properties.
 ///
-/// Listeners and templates convert between messages and your types, so most services need no `Message`. Cloning is
-/// cheap because the body and properties are copy-on-write.
+/// *Headers* are standard fields, such as the message id and the priority. *Properties* are named values that you define yourself.
+///
+/// Listeners and templates convert between messages and your own types, so most services never use `Message` directly. Cloning is cheap because the body and properties are copy-on-write.
 ///
 /// The body and properties of a received message are read-only until cleared with [`Message::clear_body`] and
 /// [`Message::clear_properties`] (Jakarta Messaging 3.1, section 3.10). Sending copies the message, so the
@@ -113,17 +124,17 @@ pub struct Message {
     headers: Headers,
     properties: Properties,
     body: Body,
-    /// A thin pointer, because most messages have none.
+    /// The message's original encoding. It is behind a thin pointer to save space, because most messages have no original encoding.
     original: Option<Arc<Original>>,
     body_is_read_only: bool,
     properties_are_read_only: bool,
-    /// Whether the next send only puts the message back where it was.
+    /// Whether the next send only returns the message to the queue that it was read from.
     is_returning: bool,
     /// Whether a retry of the message must not move to a data source. See [`keep_in_broker`].
     must_stay_in_broker: bool,
 }
 
-/// The parts of a message's encoding at its sender that the headers and properties cannot represent.
+/// The parts of the sender's original encoding that the headers and properties cannot represent.
 #[derive(Clone, Debug)]
 enum Original {
     Amqp(Bytes),
@@ -184,8 +195,9 @@ impl Message {
         Self::new(Body::Stream(body))
     }
 
-    /// Creates an object message from serialised bytes. The media type and the type name are stored in the
-    /// `content_type` and `_type` properties.
+    /// Creates an object message from serialised bytes.
+    ///
+    /// The media type and the type name are stored in the `content_type` and `_type` properties.
     #[must_use]
     pub fn from_object(bytes: impl Into<Bytes>, content_type: &str, type_name: &str) -> Self {
         let mut message = Self::new(Body::Object(ObjectBody::new(bytes)));
@@ -224,9 +236,9 @@ impl Message {
         Ok(self)
     }
 
-    /// Reads a property as `T`, using the [`FromValue`] conversions. Returns `None` if the property is
-    /// missing or null. To distinguish a null property from a missing property, read it as [`Value`] or
-    /// `Option<_>`.
+    /// Reads a property as `T`, using the [`FromValue`] conversions.
+    ///
+    /// Returns `None` if the property is missing or null. To distinguish a null property from a missing property, read it as [`Value`] or `Option<_>`.
     ///
     /// Reading `JMSXDeliveryCount` normally returns the current delivery count. For a dead-lettered message,
     /// it returns the number of deliveries that failed before the message was dead-lettered.
@@ -241,23 +253,24 @@ impl Message {
         self.properties.read(name)
     }
 
-    /// Returns the message's group ([`GROUP_ID`]), if it has one.
+    /// Returns the id of the message's group ([`GROUP_ID`]), or `None` if the message has no group.
     #[must_use]
     #[inline]
     pub fn group_id(&self) -> Option<&str> {
         if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
     }
 
-    /// Returns the bytes of the message's group, which are the key of its Kafka record. See [`group_of_key`].
+    /// Returns the message's group as bytes. On Kafka, these bytes are the record key. See [`group_of_key`].
     #[must_use]
     pub fn key(&self) -> Option<Cow<'_, [u8]>> {
         self.group_id().map(key::key_of_group)
     }
 
-    /// Returns the id of the original send, or `None` if the message has no id. Use it to detect duplicates: it
-    /// does not change when a bridge forwards the message or a `failover:` client resends it, and it is unique even
-    /// if an AMQP client gives several messages the same `JMSMessageID`. If the message has a `JMSXUserID`, the id
-    /// has the form `USER/ID`, so that one user cannot imitate the ids of another.
+    /// Returns the id of the original send, or `None` if the message has no id.
+    ///
+    /// Use this id for deduplication. It does not change when a bridge forwards the message or when a `failover:` client resends the message. It is also unique if an AMQP client gives several messages the same `JMSMessageID`.
+    ///
+    /// If the message has a `JMSXUserID`, the id has the form `USER/ID`. This keeps one user from imitating the ids of another user.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
         let text = |name| self.properties().get(name).and_then(Value::as_str);
@@ -266,6 +279,7 @@ impl Message {
         {
             return Some(id.to_owned());
         }
+
         let sent = self.headers().message_id.as_ref()?;
         let first = sent.before_resend();
         let id = first.as_ref().unwrap_or(sent);
@@ -275,7 +289,7 @@ impl Message {
         }
     }
 
-    /// Returns the Kafka record or the NATS message that this message was received as.
+    /// Returns the Kafka record or NATS message from which this message was decoded, if any.
     #[must_use]
     pub fn native_record(&self) -> Option<&NativeRecord> {
         match self.original.as_deref()? {
@@ -325,7 +339,9 @@ impl Message {
         Ok(&mut self.body)
     }
 
-    /// Returns the text, or `None` if the message has none. [`Message::as_text`] tells null from another body type.
+    /// Returns the text of the message, or `None` if the message has no text.
+    ///
+    /// To distinguish a null text from a different body type, use [`Message::as_text`].
     #[must_use]
     pub fn text(&self) -> Option<&str> {
         if let Body::Text(text) = &self.body { text.as_deref() } else { None }
@@ -399,7 +415,7 @@ impl Message {
         self.properties_are_read_only = false;
     }
 
-    /// Returns `true` if the properties are those that a previous sender has set.
+    /// Returns `true` if the properties were set by a previous sender of the message.
     #[inline]
     pub(crate) fn has_received_properties(&self) -> bool {
         self.properties_are_read_only
@@ -456,8 +472,9 @@ where
         &mut self.properties
     }
 
-    /// Sets a property whose name need not be a JMS identifier, such as `X-Request-ID`, and whose value may be bytes.
-    /// Kafka, NATS and RabbitMQ send it as a header. A selector cannot refer to such a name.
+    /// Sets a property with fewer restrictions than JMS imposes.
+    ///
+    /// The name does not have to be a JMS identifier, so `X-Request-ID` is allowed, and the value may be bytes. Kafka, NATS and RabbitMQ send the property as a header. A selector cannot refer to a name that is not an identifier.
     ///
     /// # Errors
     /// Fails if the properties are read-only, or if the name is empty or reserved for JMS.
@@ -478,6 +495,7 @@ where
     #[inline]
     fn replace_key(&self) -> Result<Option<&str>, MessageError> {
         const MAX_KEY_BYTES: usize = 512;
+
         let Some(value) = self.properties.get(REPLACE_KEY) else { return Ok(None) };
         if let Some(to) = &self.headers.destination
             && (to.kind() != crate::DestinationKind::Queue || !to.is_physical())
@@ -486,6 +504,7 @@ where
                 format!("only a message for an ordinary queue can replace another, not one for `{to}`");
             return Err(MessageError::property_value(REPLACE_KEY, reason));
         }
+
         match value.as_str() {
             Some(key) if (1..=MAX_KEY_BYTES).contains(&key.len()) => Ok(Some(key)),
             _ => {
@@ -501,8 +520,9 @@ where
             && self.headers().message_id.as_ref().is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
     }
 
-    /// Makes a send of this message keep the raw headers of its [native record](Self::native_record), such as repeated
-    /// ones, except for those whose properties have changed. Use it to pass a record on unaltered.
+    /// Makes a send of this message keep the raw headers of its [native record](Self::native_record).
+    ///
+    /// Use this method to forward a record unaltered, for example with its repeated headers. A raw header is not kept if the corresponding property has changed.
     fn keep_native_record(&mut self) {
         if let Some(record) = self.native_record() {
             self.original = Some(Arc::new(Original::KeptNative(record.clone())));
@@ -526,7 +546,7 @@ where
         self.properties_are_read_only = true;
     }
 
-    /// Reverses [`Message::received`] for a message that a provider has marked in advance. Copies it if necessary.
+    /// Reverses [`Message::received`] for a message that a provider has marked in advance. Copies the message if it is shared.
     fn unreceived(self: Arc<Self>) -> Arc<Self> {
         let mut shared = self;
         if shared.headers.delivery_count > 0 {
@@ -538,20 +558,22 @@ where
         shared
     }
 
-    /// Returns what ActiveMQ reports as the original destination: the source of a dead letter, or else the destination
-    /// that the producer of a forwarded copy named.
+    /// Returns the destination that ActiveMQ reports as the original destination.
+    ///
+    /// For a dead letter, this is the destination in which the message failed. For a forwarded copy, it is the destination that the producer named.
     fn previous_destination(&self) -> Option<crate::Destination> {
         if let Some(source) = self.original_destination() {
             return Some(source);
         }
         let Value::String(name) = self.properties.get(FORWARDED_FROM)? else { return None };
         let named = crate::Destination::parse(name, crate::DestinationKind::Queue).ok()?;
-        // The source shares the properties with its copies.
+        // The original message shares its properties with its copies, so it has this property too.
         if self.headers.destination.as_ref() == Some(&named) { None } else { Some(named) }
     }
 
-    /// Returns the size in bytes of the headers and properties that a selector can read, in constant time. Each
-    /// property counts about 60 bytes in addition to its name and value.
+    /// Returns the size in bytes of the headers and properties that a selector can read, in constant time.
+    ///
+    /// Each property counts about 60 bytes in addition to its name and value.
     fn header_size(&self) -> usize {
         let text = |text: &Option<Arc<str>>| text.as_deref().map_or(0, str::len);
         self.headers.message_id.as_ref().map_or(0, |id| id.producer.len())
@@ -589,7 +611,9 @@ pub fn set_amqp_properties(message: &mut Message, properties: Bytes) {
     message.original = Some(Arc::new(Original::AmqpProperties(properties)));
 }
 
-/// Marks a received message that has something which only its broker keeps, so that its retry is not moved to a data source.
+/// Marks a received message so that its retry is not moved to a data source.
+///
+/// Use this function if the message carries information that only its broker can preserve.
 pub fn keep_in_broker(message: &mut Message) {
     message.must_stay_in_broker = true;
 }

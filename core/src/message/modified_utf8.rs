@@ -31,6 +31,7 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
         target.extend_from_slice(text.as_bytes());
         return;
     }
+
     for character in text.chars() {
         if character == '\0' {
             target.extend_from_slice(&[0xc0, 0x80]);
@@ -46,8 +47,9 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
     }
 }
 
-/// Decodes modified UTF-8. The result borrows from `bytes` if no conversion is needed. As in Java, a plain
-/// zero byte is accepted as U+0000.
+/// Decodes modified UTF-8.
+///
+/// The result borrows from `bytes` if no conversion is needed. As in Java, a plain zero byte is accepted as U+0000.
 ///
 /// # Errors
 /// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired surrogate.
@@ -57,6 +59,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
     {
         return Ok(text.into());
     }
+
     let mut text = String::with_capacity(bytes.len());
     let mut offset = 0;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
@@ -64,6 +67,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
         text.push(character);
         offset += length;
     }
+
     Ok(text.into())
 }
 

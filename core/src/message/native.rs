@@ -1,4 +1,4 @@
-//! What Kafka or NATS knows about a message, beyond what JMS can represent.
+//! The details of a Kafka record or NATS message that the JMS message model cannot represent.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ const NULL_LENGTH: u32 = u32::MAX;
 /// Room for the headers that a template writes, so that most records need one allocation.
 const USUAL_HEADER_BYTES: usize = 384;
 
-/// The position, the key and the raw headers of a Kafka record or a NATS message. A handler can take it as an argument.
+/// The position, key and raw headers of a Kafka record or a NATS message. To read them, add a `NativeRecord` argument to your handler.
 ///
-/// On any other broker, it has no partition and no position, and its headers are the message's properties.
+/// On any other broker, the record has no partition and no position, and its headers are the message's properties.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -35,7 +35,7 @@ pub struct NativeRecord {
     position: Option<u64>,
     timestamp: Option<Timestamp>,
     key_length: Option<usize>,
-    /// The key, and then the name and the value of each header, each behind its length.
+    /// The key, followed by the name and the value of each header. Each name and each value has a length prefix.
     bytes: Vec<u8>,
 }
 
@@ -54,6 +54,7 @@ impl NativeRecord {
             bytes.reserve(key.len() + USUAL_HEADER_BYTES);
             bytes.extend_from_slice(key);
         }
+
         Self {
             topic,
             partition,
@@ -64,7 +65,7 @@ impl NativeRecord {
         }
     }
 
-    /// Appends a header, even if there is one with this name. Intended for providers.
+    /// Appends a header, even if the record already has a header with this name. Intended for providers.
     pub fn push_header(&mut self, name: &str, value: Option<&[u8]>) {
         if self.bytes.is_empty() {
             self.bytes.reserve(USUAL_HEADER_BYTES);
@@ -76,7 +77,7 @@ impl NativeRecord {
         }
     }
 
-    /// Returns the Kafka topic, the NATS subject, or else the name of the message's destination.
+    /// Returns the Kafka topic or the NATS subject. On other brokers, returns the name of the message's destination.
     #[must_use]
     pub fn topic(&self) -> &str {
         &self.topic
@@ -88,13 +89,13 @@ impl NativeRecord {
         &self.topic
     }
 
-    /// Returns the RabbitMQ exchange that the sender has named, or `None` if it has sent to a queue or a plain topic.
+    /// Returns the RabbitMQ exchange to which the message was sent. Returns `None` if the message was sent to a queue or a plain topic.
     #[must_use]
     pub fn exchange(&self) -> Option<&str> {
         str::from_utf8(self.header(RECEIVED_EXCHANGE)?).ok()
     }
 
-    /// Returns the routing key on RabbitMQ. Without an [exchange](Self::exchange), it is the same as [`Self::topic`].
+    /// Returns the RabbitMQ routing key. If the message has no [exchange](Self::exchange), the routing key is the same as [`Self::topic`].
     #[must_use]
     pub fn routing_key(&self) -> &str {
         self.header(RECEIVED_ROUTING_KEY).and_then(|key| str::from_utf8(key).ok()).unwrap_or(&self.topic)
@@ -106,7 +107,9 @@ impl NativeRecord {
         self.partition
     }
 
-    /// Returns the offset in the Kafka partition, which is [`Self::sequence`] as the signed number that Kafka uses.
+    /// Returns the record's offset in its Kafka partition.
+    ///
+    /// The offset is the same value as [`Self::sequence`], but has the signed type that Kafka uses.
     #[must_use]
     pub fn offset(&self) -> Option<i64> {
         self.position.map(u64::cast_signed)
@@ -124,13 +127,15 @@ impl NativeRecord {
         self.timestamp
     }
 
-    /// Returns the key.
+    /// Returns the record's key, or `None` if the record has no key.
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
         self.key_length.map(|length| &self.bytes[..length])
     }
 
-    /// Returns the headers in their order. A name can repeat, and on Kafka a value can be null.
+    /// Returns the headers in their original order.
+    ///
+    /// A name can occur more than once. On Kafka, a value can be null, which is returned as `None`.
     pub fn headers(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> {
         let mut rest = &self.bytes[self.key_length.unwrap_or(0)..];
         std::iter::from_fn(move || {
@@ -139,7 +144,7 @@ impl NativeRecord {
         })
     }
 
-    /// Returns the value of the last header named `name`, unless it is null.
+    /// Returns the value of the last header named `name`. Returns `None` if there is no such header, or if its value is null.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.headers().filter(|(other, _)| *other == name).last()?.1
@@ -150,7 +155,7 @@ impl NativeRecord {
     }
 }
 
-/// Removes the first field from `bytes`. Returns `None` if it is null, or if there is none.
+/// Removes and returns the first field of `bytes`. Returns `None` if the field is null, or if no field is left.
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
@@ -161,15 +166,19 @@ fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl From<&Message> for NativeRecord {
-    /// Returns the message's [record](Message::native_record), or derives one if its broker has none.
+    /// Returns the message's [native record](Message::native_record).
+    ///
+    /// If the broker has no native records, a record is derived from the message.
     fn from(message: &Message) -> Self {
         if let Some(record) = message.native_record() {
             return record.clone();
         }
+
         let headers = message.headers();
         let topic = headers.destination.as_ref().map(crate::Destination::shared_name).unwrap_or_default();
         let mut record = Self::new(topic, None, 0, Some(headers.timestamp), message.key().as_deref());
         record.position = None;
+
         for (name, value) in message.properties().iter().filter(|(name, _)| *name != GROUP_ID) {
             match value {
                 Value::Null => record.push_header(name, None),
@@ -178,6 +187,7 @@ impl From<&Message> for NativeRecord {
                 other => record.push_header(name, Some(other.to_string().as_bytes())),
             }
         }
+
         record
     }
 }

@@ -31,8 +31,9 @@ impl Properties {
         self.0.get(name)
     }
 
-    /// Reads a property as `T`. Returns `None` if the property is missing or null. To distinguish a null
-    /// property from a missing property, read it as [`Value`] or `Option<_>`.
+    /// Reads a property as `T`.
+    ///
+    /// Returns `None` if the property is missing or null. To distinguish a null property from a missing property, read it as [`Value`] or `Option<_>`.
     ///
     /// # Errors
     /// See [`FromValue::from_value`].

@@ -37,12 +37,13 @@ pub(super) fn check_value(name: &str, value: &Value) -> Result<(), MessageError>
     }
 }
 
-/// Validates a property that stands for a header of a broker whose names are not restricted to identifiers.
+/// Validates a property that is sent as a header, on a broker whose header names do not have to be identifiers.
 pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError> {
     if name.is_empty() || name.starts_with("JMS") {
         check_name(name)?;
         return check_value(name, value);
     }
+
     if name.strip_prefix("x-").unwrap_or(name).starts_with("jms-") {
         return Err(MessageError::name(name, "names that begin with `jms-` or `x-jms-` are reserved"));
     }
@@ -52,6 +53,7 @@ pub(super) fn check_header(name: &str, value: &Value) -> Result<(), MessageError
     if modified_utf8::encoded_len(name) > MAXIMUM_BYTES {
         return Err(MessageError::name(name, "it is longer than 65,535 bytes"));
     }
+
     if matches!(value, Value::Bytes(_)) { Ok(()) } else { check_value(name, value) }
 }
 
@@ -60,6 +62,7 @@ fn validate_name(name: &str) -> Option<&'static str> {
     if name == RETAIN {
         return None;
     }
+
     let mut characters = name.chars();
     let Some(first) = characters.next() else {
         return Some("it is empty");
@@ -70,6 +73,7 @@ fn validate_name(name: &str) -> Option<&'static str> {
     if !characters.all(is_identifier_part) {
         return Some("it may contain only letters, digits, `_` and `$`");
     }
+
     if RESERVED.iter().any(|word| word.eq_ignore_ascii_case(name)) {
         return Some("it is a selector keyword");
     }
@@ -84,6 +88,7 @@ fn validate_name(name: &str) -> Option<&'static str> {
     if modified_utf8::encoded_len(name) > MAXIMUM_BYTES {
         return Some("it is longer than 65,535 bytes");
     }
+
     None
 }
 

@@ -95,8 +95,9 @@ impl StreamReader {
         Ok(value)
     }
 
-    /// Reads the next chunk of a `byte[]` item into `buffer` and returns the number of bytes read. Equivalent
-    /// to JMS `StreamMessage.readBytes`.
+    /// Reads the next chunk of a `byte[]` item into `buffer` and returns the number of bytes read.
+    ///
+    /// Equivalent to JMS `StreamMessage.readBytes`.
     ///
     /// To read the whole item, call this method until it returns `None` or a count smaller than
     /// `buffer.len()`. If the item is null, the first call returns `None`. If `buffer` is empty, no bytes are
@@ -117,11 +118,13 @@ impl StreamReader {
         if buffer.is_empty() {
             return Ok(Some(0));
         }
+
         let rest = bytes.get(self.bytes_read.unwrap_or(0)..).unwrap_or_default();
         if rest.is_empty() && self.bytes_read.is_some() {
             self.advance();
             return Ok(None);
         }
+
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
         if count == buffer.len() {
@@ -129,6 +132,7 @@ impl StreamReader {
         } else {
             self.advance();
         }
+
         Ok(Some(count))
     }
 

@@ -30,20 +30,22 @@ pub struct Ack {
 /// The type of an acknowledgement. Most variants correspond to an OpenWire `MessageAck` type.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AckKind {
-    /// The application received the messages but has not settled them (OpenWire ack type 0). The provider
-    /// records a delivery attempt and extends the prefetch window.
+    /// The application received the messages but has not settled them (OpenWire ack type 0).
+    ///
+    /// The provider records a delivery attempt and extends the prefetch window.
     Delivered,
-    /// Dead-letters the messages (OpenWire ack type 1). Messages that are already in a dead-letter queue are
-    /// parked: they stay in that queue but are not dispatched.
+    /// Dead-letters the messages (OpenWire ack type 1).
+    ///
+    /// Messages that are already in a dead-letter queue are parked: they stay in that queue but are not dispatched.
     Poison {
         /// The reason for the failure.
         cause: Cause,
     },
     /// Tells the broker that the messages were consumed and can be removed (OpenWire ack type 2).
     Standard,
-    /// Settles a single message like [`Self::Standard`], but completes only when the ack would survive a crash of
-    /// the broker's process. It cannot be transacted, and needs
-    /// [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
+    /// Settles a single message like [`Self::Standard`], but completes only when the ack would survive a crash of the broker's process.
+    ///
+    /// It cannot be transacted, and needs [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
     Durable,
     /// Releases the messages for redelivery (OpenWire ack type 3).
     ///
@@ -81,8 +83,9 @@ pub enum AckKind {
     /// The consumer keeps the message and redelivers it locally, as ActiveMQ's Java client does. The provider
     /// increments the delivery count.
     Retained,
-    /// The application may have seen the messages, so future deliveries must have `JMSRedelivered` set. The
-    /// provider does not record a delivery attempt or release the messages.
+    /// The application may have seen the messages, so future deliveries must have `JMSRedelivered` set.
+    ///
+    /// The provider does not record a delivery attempt or release the messages.
     ///
     /// An acceptor sends this ack when it removes a consumer without knowing which messages reached the
     /// application.
@@ -99,8 +102,9 @@ pub struct Cause {
     pub text: Arc<str>,
     /// The listener that failed, stored in the `dlqListener` property of a dead letter.
     pub listener: Option<Arc<str>>,
-    /// Whether this process has logged the failure and its consequence, so that a provider need not log the dead letter
-    /// again. It is never sent to a server.
+    /// Whether this process has already logged the failure and its consequence.
+    ///
+    /// If so, a provider does not need to log the dead letter again. This flag is never sent to a server.
     pub is_logged: bool,
     /// The consumer's own dead-letter queue. Only a provider sets it, from the consumer's redelivery policy.
     #[doc(hidden)]
@@ -129,14 +133,15 @@ impl Cause {
 /// The methods of [`Cause`] that only Corriere's own crates call.
 #[ext(CauseInternals)]
 pub impl Cause {
-    /// Creates the cause for the messages of a transaction that could not commit. They are flagged as redelivered,
-    /// but do not use up an attempt if the reason is that a destination or the broker `is_full`.
+    /// Creates the cause for the messages of a transaction that could not commit.
+    ///
+    /// The messages are flagged as redelivered. `is_full` means that the commit failed because a destination or the broker is full. In that case, the failure does not count as a delivery attempt.
     fn failed_commit(text: impl Into<Arc<str>>, is_full: bool) -> Self {
         let kind = if is_full { CauseKind::Overtaken } else { CauseKind::Failure };
         Self { kind, ..Self::failure(text) }
     }
 
-    /// Returns whether the cause is back pressure on a send that some subscribers may have got.
+    /// Returns whether the cause is back pressure on a send that may already have reached some subscribers.
     fn is_partial_send(&self) -> bool {
         matches!(self.kind, CauseKind::Resource | CauseKind::Overtaken)
             && self.text.contains(super::ProviderError::PARTIAL_SEND)
@@ -154,22 +159,27 @@ pub enum CauseKind {
     /// After a message's first conversion failure, the provider requeues it immediately, with its delivery
     /// count and redelivered flag unchanged. Further conversion failures count towards the redelivery limit.
     Conversion,
-    /// Processing failed because a resource was unavailable, not because the message is faulty. For example,
-    /// the handler tried to send while the broker was full.
+    /// Processing failed because a resource was unavailable, not because the message is faulty.
+    ///
+    /// For example, the handler tried to send while the broker was full.
     ///
     /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
     /// redelivery delay. The failure does not count towards the redelivery limit.
     ///
-    /// With blocking redelivery, the delay only slows the consumer down. It ends when the consumer closes, so that
-    /// later messages cannot overtake this one.
+    /// With blocking redelivery, the delay only slows the consumer down. The delay ends when the consumer closes, so that later messages cannot overtake the failed message.
     Resource,
-    /// The application wants the message later. The failure does not count towards the redelivery limit, and the
-    /// delay outlasts the consumer.
-    Postponed,
-    /// The application may have processed the message, but an earlier message must be redelivered first, a full
-    /// destination has prevented the commit, or a graceful stop has interrupted the handler.
+    /// The application has asked to get the message again later.
     ///
-    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit. A delay ends
-    /// with the consumer, as for [`Self::Resource`].
+    /// This does not count towards the redelivery limit. The delay continues even if the consumer closes.
+    Postponed,
+    /// The application may have processed the message, but the message must be delivered again.
+    ///
+    /// There are three possible reasons:
+    ///
+    /// - An earlier message must be redelivered first.
+    /// - A full destination has prevented the commit.
+    /// - A graceful stop has interrupted the handler.
+    ///
+    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit. A delay ends when the consumer closes, as for [`Self::Resource`].
     Overtaken,
 }

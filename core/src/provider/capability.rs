@@ -50,8 +50,9 @@ pub enum Capability {
     RetroactiveConsumers,
     /// Topic subscriptions with several consumers, both durable and non-durable.
     SharedSubscriptions,
-    /// The provider can complete a non-persistent send before the broker has accepted the message. This saves
-    /// a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
+    /// The provider can complete a non-persistent send before the broker has accepted the message.
+    ///
+    /// This saves a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
     AsyncSend,
     /// Consumers that receive all of a queue's messages while the others stand by.
     ExclusiveConsumers,
@@ -63,13 +64,14 @@ pub enum Capability {
     RemoveBrowsed,
     /// The broker drops a message whose [`DUPLICATE_ID`](crate::message::DUPLICATE_ID) it has recently seen.
     DuplicateIds,
-    /// The broker executes the commands of a connection one at a time, and syncs the commits of different connections
-    /// together. The workers of a transacted listener then use several connections.
+    /// The broker groups the commits of different connections into one disk sync.
+    ///
+    /// Such a broker executes the commands of each connection one at a time. The workers of a transacted listener therefore use several connections.
     CommitsAcrossConnections,
 }
 
 impl Capability {
-    /// Returns the advice that ends the error for a provider without this capability. It may be empty.
+    /// Returns the advice to append to the error if a provider lacks this capability. The advice may be empty.
     pub(crate) fn remedy(self) -> &'static str {
         match self {
             Self::Scheduling => {
@@ -152,11 +154,11 @@ where
         Self(self.0 | other.0)
     }
 
-    /// Returns the capability that a `duplicate_id` or a `replace_key` of `message` needs, if the set lacks it.
+    /// Returns the capability that `message` needs for its `duplicate_id` or `replace_key`, if this set lacks that capability.
     fn missing_for(self, message: &Message) -> Option<Capability> {
         let lacks =
             |capability, property| !self.has(capability) && message.properties().get(property).is_some();
-        // The id of a forwarded message was requested by its previous sender.
+        // The duplicate id of a forwarded message does not count, because it was the previous sender who asked for deduplication.
         let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID) && !message.has_received_properties() {
             Capability::DuplicateIds
         } else if lacks(Capability::ReplaceKeys, REPLACE_KEY) {
@@ -164,6 +166,7 @@ where
         } else {
             return None;
         };
+
         // A bridge must be able to pass on whatever its own broker has accepted.
         if message.is_bridged() { None } else { Some(missing) }
     }

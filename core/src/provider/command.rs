@@ -10,13 +10,14 @@ use crate::message::Message;
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 
-/// The total size of a consumer's prefetched messages at which a provider may pause dispatch, even if the
-/// [`Credit::Window`] is not full. A message stops counting towards this limit when it is settled or reported
-/// with [`Command::MarkDelivered`] or [`AcceptorCommand::MarkWritten`].
+/// The total size of a consumer's prefetched messages at which a provider may pause dispatch, even if the [`Credit::Window`] is not full.
+///
+/// A message stops counting towards this limit when it is settled or reported with [`Command::MarkDelivered`] or [`AcceptorCommand::MarkWritten`].
 pub const MAX_PREFETCH_BYTES: u64 = 2 * 1024 * 1024;
 
-/// A client sends `MarkDelivered` once it has passed this many bytes of messages to the application without
-/// reporting them. This keeps the provider from pausing dispatch at `MAX_PREFETCH_BYTES`.
+/// A client sends `MarkDelivered` once it has passed this many bytes of messages to the application without reporting them.
+///
+/// This keeps the provider from pausing dispatch at `MAX_PREFETCH_BYTES`.
 pub const PREFETCH_REPORT_BYTES: u64 = MAX_PREFETCH_BYTES / 4;
 
 /// A request on a connection. Each variant documents when its [`Receipt`](super::Receipt) completes.
@@ -54,11 +55,13 @@ pub enum Command {
         /// The producer to close.
         producer: ProducerId,
     },
-    /// Opens a subscription (a consumer). Completes when the provider has dispatched as many pending messages
-    /// as the subscription's credit allows.
+    /// Opens a subscription (a consumer).
+    ///
+    /// Completes when the provider has dispatched as many pending messages as the subscription's credit allows.
     OpenSubscription(Box<Subscribe>),
-    /// Closes a subscription. Prefetched messages are requeued with their delivery count unchanged. The
-    /// session can still settle the messages that the application received.
+    /// Closes a subscription.
+    ///
+    /// Prefetched messages are requeued with their delivery count unchanged. The session can still settle the messages that the application received.
     CloseSubscription {
         /// The subscription to close.
         subscription: SubscriptionId,
@@ -95,6 +98,7 @@ pub enum Command {
         credit: u32,
     },
     /// Dispatches as many available messages as the credit allows, then revokes any unused explicit credit.
+    ///
     /// Completes when the messages have been dispatched. Does not change the size of a prefetch window.
     Drain {
         /// The subscription to drain.
@@ -114,9 +118,9 @@ pub enum Command {
         /// [`Credit::Window`].
         extension: Option<u32>,
     },
-    /// Begins a transaction on this connection. If the id refers to an existing XA branch that is not yet
-    /// prepared, the connection joins or resumes that branch. Each `Begin` of an XA branch needs its own
-    /// [`Command::End`].
+    /// Begins a transaction on this connection.
+    ///
+    /// If the id refers to an existing XA branch that is not yet prepared, the connection joins or resumes that branch. Each `Begin` of an XA branch needs its own [`Command::End`].
     Begin {
         /// A client-assigned transaction id.
         transaction: TransactionId,
@@ -132,21 +136,24 @@ pub enum Command {
         /// The transaction to prepare.
         transaction: TransactionId,
     },
-    /// Commits a transaction. Completes when the commit is durable. If any operation in the transaction
-    /// failed, the provider rolls back instead and returns an error.
+    /// Commits a transaction.
+    ///
+    /// Completes when the commit is durable. If any operation in the transaction failed, the provider rolls back instead and returns an error.
     Commit {
         /// The transaction to commit.
         transaction: TransactionId,
         /// Whether to commit without a preceding prepare.
         one_phase: bool,
     },
-    /// Discards a transaction's sends and acknowledgements. Received messages are not requeued until the
-    /// client releases them with [`AckKind::Redelivered`](super::AckKind::Redelivered).
+    /// Discards a transaction's sends and acknowledgements.
+    ///
+    /// Received messages are not requeued until the client releases them with [`AckKind::Redelivered`](super::AckKind::Redelivered).
     Rollback {
         /// The transaction to roll back.
         transaction: TransactionId,
-        /// The failure cause to record for messages whose subscription has already closed. The provider
-        /// requeues those messages as part of the rollback.
+        /// The failure cause to record for messages whose subscription has already closed.
+        ///
+        /// The provider requeues those messages as part of the rollback.
         cause: Option<Cause>,
     },
     /// Forgets a heuristically completed XA transaction.
@@ -175,27 +182,31 @@ pub enum Command {
         /// The message selector, if any.
         selector: Option<Selector>,
     },
-    /// Removes a message that a browser has returned, unless it is gone or a consumer has it. Completes when the removal
-    /// is durable. Requires [`Capability::RemoveBrowsed`](super::Capability::RemoveBrowsed).
+    /// Removes a message that a browser has returned.
+    ///
+    /// Does nothing if the message is already gone or a consumer has it. Completes when the removal is durable. Requires [`Capability::RemoveBrowsed`](super::Capability::RemoveBrowsed).
     RemoveBrowsed {
         /// The queue that has the message.
         queue: Destination,
         /// The [sequence number](crate::NativeRecord::sequence) of the browsed message's native record.
         position: u64,
     },
-    /// Counts the messages of a queue that cannot be browsed. Completes with
-    /// [`Confirmation::Count`](super::Confirmation::Count). A missing queue appears empty and is not created.
+    /// Counts the messages of a queue that cannot be browsed.
+    ///
+    /// Completes with [`Confirmation::Count`](super::Confirmation::Count). A missing queue appears empty and is not created.
     Count {
         /// The queue.
         queue: Destination,
-        /// On a broker that keeps consumed messages, the consumer group whose progress is subtracted.
+        /// The consumer group whose progress is subtracted from the count. Applies to a broker that keeps consumed messages.
         group: Option<Arc<str>>,
     },
-    /// Moves a message that has waited in a data source to its dead-letter queue, as its consumer would have. Completes when
-    /// the broker has stored the letter.
+    /// Moves a message that has waited in a data source to its dead-letter queue.
+    ///
+    /// The result is the same as if the message's consumer had dead-lettered it. Completes when the broker has stored the dead letter.
     DeadLetter(Box<DeadLetter>),
-    /// Creates a temporary destination owned by this connection. The provider may rename it and returns the
-    /// final name in [`Confirmation::Created`](super::Confirmation::Created).
+    /// Creates a temporary destination owned by this connection.
+    ///
+    /// The provider may rename it and returns the final name in [`Confirmation::Created`](super::Confirmation::Created).
     CreateTemporary {
         /// The proposed destination, named `<connection id>:<unique suffix>`.
         destination: Destination,
@@ -205,32 +216,33 @@ pub enum Command {
         /// The destination to delete.
         destination: Destination,
     },
-    /// Deletes a queue or topic with its messages and durable subscriptions. Completes when the deletion is
-    /// durable. Succeeds if the destination does not exist. Fails if a consumer, a transaction or an
-    /// unconfirmed send is using the destination.
+    /// Deletes a queue or topic with its messages and durable subscriptions.
+    ///
+    /// Completes when the deletion is durable. Succeeds if the destination does not exist. Fails if a consumer, a transaction or an unconfirmed send is using the destination.
     DeleteDestination {
         /// The destination to delete, which must not be temporary.
         destination: Destination,
     },
-    /// Deletes a durable subscription and its messages. Completes when the deletion is persisted. Fails if
-    /// the subscription has a consumer or uncommitted acknowledgements (Jakarta Messaging 3.1, section
-    /// 8.3.3).
+    /// Deletes a durable subscription and its messages.
+    ///
+    /// Completes when the deletion is persisted. Fails if the subscription has a consumer or uncommitted acknowledgements (Jakarta Messaging 3.1, section 8.3.3).
     Unsubscribe {
         /// The subscription name. Unless the subscription is shared, it is scoped to the connection's client id.
         name: Arc<str>,
         /// Whether the subscription is shared. Shared and unshared subscriptions have separate namespaces.
         is_shared: bool,
     },
-    /// Lists the durable subscriptions of all clients, including those without a consumer. Completes with
-    /// [`Confirmation::Subscriptions`](super::Confirmation::Subscriptions). Corriere also lists the consumer
-    /// queues of virtual topics. ActiveMQ does not. It expects one request per connection, and from versions
-    /// 5.19.8 and 6.2.7 on it answers only during the login.
+    /// Lists the durable subscriptions of all clients, including subscriptions without a consumer.
+    ///
+    /// Completes with [`Confirmation::Subscriptions`](super::Confirmation::Subscriptions).
+    ///
+    /// Corriere also lists the consumer queues of virtual topics, but ActiveMQ does not. ActiveMQ expects only one request per connection. From versions 5.19.8 and 6.2.7 on, ActiveMQ answers the request only during the login.
     ///
     /// Requires permission to read the consumer advisories.
     ListSubscriptions,
-    /// Subscribes to [`Event::DestinationChanged`](super::Event::DestinationChanged) for all temporary
-    /// destinations. The provider sends an event for each existing temporary destination before this command
-    /// completes.
+    /// Subscribes to [`Event::DestinationChanged`](super::Event::DestinationChanged) for all temporary destinations.
+    ///
+    /// The provider sends an event for each existing temporary destination before this command completes.
     WatchEvents,
     /// A command that only the broker's protocol acceptors submit. Providers other than the broker reject it.
     Acceptor(AcceptorCommand),
@@ -264,14 +276,14 @@ pub enum AcceptorCommand {
         subscription: SubscriptionId,
         /// The delivery number of the message to requeue.
         number: u64,
-        /// The reason why processing failed. If set, the redelivery policy applies: with a blocking policy,
-        /// the message returns to this subscription ahead of all others, or to its queue at once if the
-        /// subscription closes first. If `None`, the message is available to any consumer immediately and its
-        /// delivery count is unchanged.
+        /// The reason why processing failed.
+        ///
+        /// If set, the redelivery policy applies: with a blocking policy, the message returns to this subscription ahead of all others, or to its queue at once if the subscription closes first. If `None`, the message is available to any consumer immediately and its delivery count is unchanged.
         failure: Option<Cause>,
     },
-    /// Records that an acceptor wrote deliveries to the network. These deliveries no longer count towards
-    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out.
+    /// Records that an acceptor wrote deliveries to the network.
+    ///
+    /// These deliveries no longer count towards [`MAX_PREFETCH_BYTES`], and the provider may page them out.
     ///
     /// Acceptors submit this command for third-party clients. Such a client may delay its acks until it has
     /// received a certain number of messages, so it would stall if the byte limit stopped dispatch first.
@@ -293,18 +305,19 @@ pub enum AcceptorCommand {
         /// The reason to report when the client requests a commit or a prepare.
         reason: String,
     },
-    /// Lets another connection use this connection's client id, rolls back its active transactions and deletes its
-    /// temporary destinations. An acceptor submits this command if its client has
-    /// gone, but the connection must stay open for blocked sends. The sessions must already be closed.
+    /// Lets another connection use this connection's client id.
+    ///
+    /// The command also rolls back this connection's active transactions and deletes its temporary destinations. An acceptor submits the command if its client has disconnected, but the connection must stay open for blocked sends. The sessions must already be closed.
     ReleaseClientId,
-    /// Ends the subscriptions, browsers and blocked sends that the client is no longer permitted to have. Only the
-    /// broker's network layer submits this command, after the permissions have changed.
+    /// Ends the subscriptions, browsers and blocked sends that the client is no longer permitted to have.
+    ///
+    /// Only the broker's network layer submits this command, after the permissions have changed.
     Reauthorize(Arc<dyn AccessCheck>),
     /// Opens or changes the connection's mailbox: a topic subscription with changing filters, and a will.
     Mailbox(Box<MailboxCommand>),
 }
 
-/// The acknowledgement mode of a session.
+/// The acknowledgement mode of a session, which determines when the broker is told that a message has been processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AcknowledgeMode {
     /// `AUTO_ACKNOWLEDGE`: a message is acknowledged when `receive` or its listener returns successfully.
@@ -330,8 +343,9 @@ pub struct Subscribe {
     pub destination: Destination,
     /// The flow control mode.
     pub credit: Credit,
-    /// Whether the prefetch size is the client's default. A broker policy may override a default size, in
-    /// which case the provider sends [`Event::PrefetchChanged`](super::Event::PrefetchChanged).
+    /// Whether the prefetch size is the client's default.
+    ///
+    /// A broker policy may override a default size, in which case the provider sends [`Event::PrefetchChanged`](super::Event::PrefetchChanged).
     pub is_default_credit: bool,
     /// The message selector, if any.
     pub selector: Option<Selector>,
@@ -350,7 +364,7 @@ pub struct Subscribe {
     pub is_retroactive: bool,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: Option<RedeliveryOverrides>,
-    /// The consumer group and its start, which have passed [`Provider::check_cursor`](super::Provider::check_cursor).
+    /// The consumer group and its start position. Both have passed [`Provider::check_cursor`](super::Provider::check_cursor).
     pub cursor: Cursor,
     /// The options that only some providers need.
     pub options: SubscriptionOptions,
@@ -361,16 +375,18 @@ pub struct Subscribe {
 pub struct SubscriptionOptions {
     /// Whether the consumer rejects the messages that it gives up on, so that its queue's dead-letter exchange gets them.
     pub uses_dead_letter_exchange: bool,
-    /// Whether to refuse the consumer, as an invalid destination, if the queue may drop messages that it gives back.
+    /// Whether to refuse the consumer if the queue may drop messages that the consumer returns to it.
+    ///
+    /// The refusal is reported as an invalid destination.
     pub needs_free_returns: bool,
-    /// The most workers that the listener can have, for a provider that cannot enlarge a prefetch later.
+    /// The listener's maximum number of workers. A provider needs this number if it cannot increase the prefetch later.
     pub max_workers: u32,
     /// Whether the listener leaves its prefetch size to the provider.
     pub has_default_prefetch: bool,
 }
 
 impl Subscribe {
-    /// Returns the dead-letter queue that the consumer has chosen instead of the broker's.
+    /// Returns the consumer's own dead-letter queue, if it overrides the broker's default.
     #[must_use]
     pub fn dead_letter_queue(&self) -> Option<&Destination> {
         self.redelivery.as_ref()?.dead_letter_queue.as_deref()
@@ -380,9 +396,9 @@ impl Subscribe {
 /// Flow control for a subscription: the limit on messages dispatched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Credit {
-    /// A prefetch window: the provider dispatches up to `prefetch` unsettled messages. Each message that the
-    /// application has received but not settled allows one extra dispatch. `extension` caps the number of
-    /// extra dispatches.
+    /// A prefetch window: the provider dispatches up to `prefetch` unsettled messages.
+    ///
+    /// Each message that the application has received but not settled allows one extra dispatch. `extension` caps the number of extra dispatches.
     Window {
         /// The size of the prefetch window in messages, excluding any prefetch extension. Must be at least 1.
         prefetch: u32,
@@ -390,6 +406,7 @@ pub enum Credit {
         extension: Option<u32>,
     },
     /// The client grants credit with [`Command::GrantCredit`], and each dispatched message uses one credit.
+    ///
     /// The number of unsettled messages is not limited.
     Explicit,
 }
@@ -420,16 +437,16 @@ pub struct SendMessage {
     pub message: Arc<Message>,
     /// The transaction that the send belongs to, if any.
     pub transaction: Option<TransactionId>,
-    /// Maximum time that the send may block while the broker is at its memory limit, or `None` for the
-    /// provider's default. If a transacted send has a timeout of zero, its rejection is reported only by its
-    /// receipt or by the commit.
+    /// Maximum time that the send may block while the broker is at its memory limit, or `None` for the provider's default.
+    ///
+    /// If a transacted send has a timeout of zero, its rejection is reported only by its receipt or by the commit.
     pub timeout: Option<Duration>,
 }
 
 impl SendMessage {
-    /// The [`timeout`](Self::timeout) value that marks a send as asynchronous. The application treats an
-    /// asynchronous send as successful immediately, so flow control must delay the message instead of
-    /// rejecting it.
+    /// The [`timeout`](Self::timeout) value that marks a send as asynchronous.
+    ///
+    /// The application treats an asynchronous send as successful immediately, so flow control must delay the message instead of rejecting it.
     ///
     /// A provider with [`Capability::AsyncSend`](super::Capability::AsyncSend) completes the receipt at once.
     /// If the broker later rejects the message, the provider emits

@@ -30,8 +30,9 @@ impl BranchRequest {
         }
     }
 
-    /// Interprets the `result` of this request. Returns `Some(true)` if the branch is committed,
-    /// `Some(false)` if it is rolled back, and `None` if it may still be incomplete.
+    /// Interprets the `result` of this request.
+    ///
+    /// Returns `Some(true)` if the branch is committed, `Some(false)` if it is rolled back, and `None` if it may still be incomplete.
     #[must_use]
     pub fn is_committed(self, result: &Result<Confirmation, ProviderError>) -> Option<bool> {
         match result.as_ref().map_err(ProviderError::xa_code) {

@@ -37,10 +37,13 @@ pub struct ConnectOptions {
     pub peer: Option<RemotePeer>,
     /// Whether to ask a remote broker for [`Event::BrokersListed`](super::Event::BrokersListed).
     pub wants_broker_list: bool,
-    /// Whether a send whose answer is lost may be repeated with the same id on another connection, as by `failover:`.
+    /// Whether a send may be repeated with the same id on another connection if the broker's answer is lost.
+    ///
+    /// A `failover:` connection repeats such sends.
     pub may_resend: bool,
-    /// Whether the connection exists for one [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
-    /// ActiveMQ is then asked during the login, and the command returns the list of that moment.
+    /// Whether the connection is opened only for one [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
+    ///
+    /// If so, the provider asks ActiveMQ for the list during the login, and the command returns the list as it was at the login.
     pub wants_subscription_list: bool,
     /// Whether a provider may create a missing queue or topic.
     pub creation: Creation,
@@ -78,9 +81,9 @@ impl ConnectOptions {
             || self.tls.certificate.is_some()
     }
 
-    /// Returns whether these options may be used with `url`, which came from the network instead of the
-    /// configuration. The system's trust store verifies nothing here, because whoever chooses the host name can
-    /// get a public certificate for it.
+    /// Returns whether these options may be used with a `url` that came from the network instead of the configuration.
+    ///
+    /// The system's trust store cannot verify such a broker, because whoever chooses the host name can also get a public certificate for that name.
     #[must_use]
     pub fn trusts_unlisted(&self, url: &str) -> bool {
         if self.tls.ca.is_some() { url.starts_with("ssl://") } else { !self.has_credentials() }

@@ -1,4 +1,4 @@
-//! The state that the connections of one factory share in order to decide whether to create a missing queue or topic.
+//! State for deciding whether to create a missing queue or topic. All connections of a factory share this state.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -7,11 +7,14 @@ use parking_lot::Mutex;
 
 use crate::destination::Destination;
 
-/// The number of destinations that a factory remembers. It keeps the first ones, which include those of its listeners.
+/// The maximum number of destinations that a factory remembers.
+///
+/// The factory keeps the first destinations that it sees, which include the destinations of its listeners.
 const MAX_REMEMBERED: usize = 10_000;
 
-/// The setting `create_destinations`, and the destinations that are known to have existed. Clones share those
-/// destinations, so that a reconnect does not forget them.
+/// The setting `create_destinations`, and the destinations that are known to have existed.
+///
+/// Clones share those destinations, so that a reconnect does not forget them.
 #[derive(Clone, Debug, Default)]
 pub struct Creation {
     /// Whether `create_destinations` is `false`.
@@ -28,7 +31,7 @@ impl Creation {
         }
     }
 
-    /// Returns whether the broker has had `destination`.
+    /// Returns whether `destination` is known to have existed on the broker.
     #[must_use]
     pub fn has_seen(&self, destination: &Destination) -> bool {
         self.seen.lock().contains(destination)

@@ -1,4 +1,4 @@
-//! A consumer's place in a log that the broker keeps for all of its readers, as Kafka and NATS do.
+//! A consumer's position in a log. Kafka and NATS keep such a log and share it between all readers.
 
 use std::sync::Arc;
 
@@ -6,8 +6,9 @@ use easy_ext::ext;
 
 use crate::time::Timestamp;
 
-/// The name under which Kafka or NATS keeps a consumer's progress, and where a new one starts. Other brokers refuse
-/// anything but the default.
+/// Selects a Kafka consumer group or a NATS consumer, and the position at which it starts.
+///
+/// Kafka and NATS store a consumer's progress under the name of the group. The start position applies only if the group is new. Other brokers accept only the default cursor.
 ///
 /// ```
 /// use corriere::core::{ConsumerOptions, Cursor, StartPosition};
@@ -22,9 +23,11 @@ use crate::time::Timestamp;
 pub struct Cursor {
     /// The Kafka consumer group or the NATS consumer. Default: a name derived from the queue or the subscription.
     pub group: Option<Arc<str>>,
-    /// Where the group starts if the broker has no position for it. Default: as the connection URL says.
+    /// Where the group starts if the broker has no stored position (offset) for it. By default, the setting of the connection URL applies.
     pub start: Option<StartPosition>,
-    /// Whether the group's position must outlast any time without consumers. Counting its messages restores it.
+    /// Whether the group's position must survive, however long the group has no consumers.
+    ///
+    /// Counting the group's messages restores the position.
     #[doc(hidden)]
     pub is_permanent: bool,
 }
@@ -46,7 +49,7 @@ impl Cursor {
 /// The methods of [`Cursor`] that only Corriere's own crates call.
 #[ext(CursorInternals)]
 pub impl Cursor {
-    /// Returns `true` if neither field is set.
+    /// Returns `true` if neither `group` nor `start` is set.
     fn is_default(&self) -> bool {
         self.group.is_none() && self.start.is_none()
     }
@@ -58,7 +61,7 @@ pub impl Cursor {
     }
 }
 
-/// The first message of a new Kafka consumer group or NATS consumer.
+/// The message at which a new Kafka consumer group or NATS consumer starts reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartPosition {
     /// The oldest message that the broker still has.

@@ -31,7 +31,7 @@ pub impl MemoryHolder {
     }
 }
 
-/// An error reported by a provider.
+/// An error reported by a provider, which is the component that connects the client to a particular kind of broker.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ProviderError {
@@ -51,8 +51,9 @@ pub enum ProviderError {
         /// A description of how the interruption affected the operation.
         consequence: &'static str,
     },
-    /// A `failover:` connection lost contact with the broker during a commit. The transaction is atomic, but
-    /// the client cannot tell whether it was committed or rolled back. The connection remains usable.
+    /// A `failover:` connection lost contact with the broker during a commit.
+    ///
+    /// The transaction is atomic, but the client cannot tell whether it was committed or rolled back. The connection remains usable.
     #[error(
         "transaction {transaction} is in doubt: the connection was interrupted before the broker confirmed the commit"
     )]
@@ -100,8 +101,9 @@ pub enum ProviderError {
         /// The broker's explanation.
         reason: String,
     },
-    /// The client could not get its password, or the broker could not reach the service that verifies it. Unlike
-    /// after [`Security`](Self::Security), a later attempt may succeed.
+    /// The client could not get its password, or the broker could not reach the service that verifies passwords.
+    ///
+    /// In contrast to a [`Security`](Self::Security) error, a later attempt may succeed.
     #[error("cannot log in: {reason}")]
     LoginUnavailable {
         /// The cause of the failure.
@@ -119,8 +121,9 @@ pub enum ProviderError {
         /// The resource type and id.
         resource: String,
     },
-    /// The outcome of a send is still unknown. Either the send timed out while the store was writing it, or the
-    /// message was resent while the original was in a transaction that is completing.
+    /// The outcome of a send is still unknown.
+    ///
+    /// Either the send timed out while the store was writing it, or the message was resent while the original was in a transaction that is completing.
     #[error(
         "message {message_id} is in doubt: it is not stored or committed yet, but may still be delivered"
     )]
@@ -136,8 +139,9 @@ pub enum ProviderError {
         /// The reason the destination was rejected.
         reason: String,
     },
-    /// A request to cancel a scheduled message found nothing to cancel. The broker reports this only if the
-    /// request has set [`must_exist`](crate::schedule::SchedulerRequest::must_exist).
+    /// A request to cancel a scheduled message found nothing to cancel.
+    ///
+    /// The broker reports this only if the request has set [`must_exist`](crate::schedule::SchedulerRequest::must_exist).
     #[error("no scheduled message has this job id")]
     NotScheduled,
     /// Another connection is using the client id.
@@ -209,8 +213,9 @@ pub enum ProviderError {
         /// The store's description of the limit that was reached.
         reason: String,
     },
-    /// A send was rejected because a destination reached one of its limits. With a remote broker, this
-    /// variant also covers all other resource limits.
+    /// A send was rejected because a destination reached one of its limits.
+    ///
+    /// With a remote broker, this variant also covers all other resource limits.
     #[error("broker resources exhausted while sending {message_id} to {destination}: {reason}")]
     ResourceExhausted {
         /// The id of the rejected message.
@@ -241,7 +246,7 @@ pub enum ProviderError {
         transaction: String,
         /// The failure that caused the rollback.
         reason: String,
-        /// Whether that failure was a full destination, a full broker or a quota, so that a retry may succeed.
+        /// Whether the cause of the rollback was a full destination, a full broker or a quota. If so, a retry may succeed.
         is_full: bool,
     },
     /// A two-phase commit was requested for a transaction that is not prepared.
@@ -274,16 +279,18 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
 }
 
 impl ProviderError {
-    /// The value of `exception` in a [`Self::Remote`] error that the client raised itself because it could
-    /// not encode the request. For example, the request may exceed the broker's maximum frame size.
+    /// The value of `exception` in a [`Self::Remote`] error that the client raised itself because it could not encode the request.
+    ///
+    /// For example, the request may exceed the broker's maximum frame size.
     pub const CLIENT_SIDE: &'static str = "client-side error";
 
     /// The start of the message of [`Self::QuotaExceeded`], by which a client recognises that error.
     #[doc(hidden)]
     pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
 
-    /// The words in a [`Self::ResourceExhausted`] by which a listener recognises a partial send.
-    /// Unlike a field, they survive in the reason of a rollback and in the cause of a redelivery.
+    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a partial send.
+    ///
+    /// A text is used instead of a field, because the text is preserved in the reason of a rollback and in the cause of a redelivery.
     #[doc(hidden)]
     pub const PARTIAL_SEND: &'static str = "other subscribers may have received the message";
 

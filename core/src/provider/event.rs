@@ -12,32 +12,36 @@ use crate::message::Message;
 pub struct Dispatch {
     /// The subscription that the message is dispatched to.
     pub subscription: SubscriptionId,
-    /// The delivery's sequence number within its subscription, starting at 1. A redelivery gets a new number.
-    /// A `failover:` connection skips numbers after it has reconnected.
+    /// The delivery's sequence number within its subscription, starting at 1.
+    ///
+    /// A redelivery gets a new number. A `failover:` connection skips numbers after it has reconnected.
     pub number: u64,
-    /// A generation counter for detecting stale dispatches. The provider and the consumer each increment
-    /// their epoch whenever the subscription's prefetched messages are requeued. If this value differs from
-    /// the consumer's epoch, the consumer must discard the dispatch, because the message has already been
-    /// requeued.
+    /// A generation counter for detecting stale dispatches.
+    ///
+    /// The provider and the consumer each increment their epoch whenever the subscription's prefetched messages are requeued. If this value differs from the consumer's epoch, the consumer must discard the dispatch, because the message has already been requeued.
     pub epoch: u32,
     /// The message, shared by all recipients.
     pub message: Arc<Message>,
-    /// The delivery count, normally the number of failed attempts plus one. If an application may already
-    /// have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
+    /// The delivery count, normally the number of failed attempts plus one.
+    ///
+    /// If an application may already have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
     pub delivery_count: u32,
-    /// Whether one more failure that counts towards the redelivery limit ends the redeliveries. The delivery count
-    /// cannot tell: it may include an attempt that did not count, and the limit may be known only to the broker.
+    /// Whether the next failure that counts towards the redelivery limit ends the redeliveries.
+    ///
+    /// This cannot be derived from the delivery count. The count may include an attempt that did not count towards the limit, and the limit may be known only to the broker.
     pub is_last_attempt: bool,
 }
 
-/// What keeps a consumer from working although its connection is open.
+/// A problem that keeps a consumer from working although its connection is open. Each variant contains the reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsumerProblem {
-    /// The consumer cannot receive, for this reason.
+    /// The consumer cannot receive messages.
     Down(Arc<str>),
-    /// The consumer is down, and its prefetched messages are withheld, because another consumer may have them by now.
+    /// The consumer cannot receive messages, and its prefetched messages are withheld from the application.
+    ///
+    /// Another consumer may have received these messages by now.
     Suspended(Arc<str>),
-    /// Some messages are stuck, for this reason, and the others flow.
+    /// Some messages are stuck, but the other messages are still delivered.
     Degraded(Arc<str>),
 }
 
@@ -50,13 +54,15 @@ pub enum Event {
         /// The cause of the failure.
         error: ProviderError,
     },
-    /// A `failover:` connection lost contact with the broker and is reconnecting. Messages delivered before
-    /// this event can no longer be acknowledged.
+    /// A `failover:` connection lost contact with the broker and is reconnecting.
+    ///
+    /// Messages delivered before this event can no longer be acknowledged.
     Interrupted {
-        /// The subscriptions that must discard their prefetched messages, because the broker will dispatch
-        /// those messages again. The subscriptions' epochs (`Dispatch::epoch`) do not change.
+        /// The subscriptions that must discard their prefetched messages, because the broker will dispatch those messages again.
+        ///
+        /// The subscriptions' epochs (`Dispatch::epoch`) do not change.
         requeued: Vec<SubscriptionId>,
-        /// The highest [`Dispatch::number`] so far. Every later delivery has a higher one, whatever its subscription.
+        /// The highest [`Dispatch::number`] so far. Every later delivery has a higher number, regardless of its subscription.
         last_number: u64,
     },
     /// A `failover:` connection has reconnected after [`Event::Interrupted`].
@@ -77,12 +83,13 @@ pub enum Event {
         /// The reason the subscription was closed.
         error: ProviderError,
     },
-    /// The broker has taken messages back, for example in a rebalance, and another consumer may have them. The client
-    /// must still settle them, but that has no effect on the broker.
+    /// The broker has taken messages back, for example in a rebalance.
+    ///
+    /// Another consumer may now have these messages. The client must still settle them, although settling has no effect on the broker.
     Revoked {
         /// The subscription, which may be closed.
         subscription: SubscriptionId,
-        /// The delivery numbers of all of its revoked messages that are not settled yet.
+        /// The delivery numbers of all revoked messages of the subscription that are not settled yet.
         numbers: Vec<u64>,
     },
     /// A queue browser has received every message in its snapshot of the queue.
@@ -107,31 +114,34 @@ pub enum Event {
         /// The number of unacknowledged messages.
         unacknowledged: u64,
     },
-    /// Messages that wait in this process for a retry have filled a listener's window, so that all others wait behind
-    /// them, or they no longer do. Sent when that changes.
+    /// A listener's window has filled up with messages that wait in this process for a retry, or has room again.
+    ///
+    /// While the window is full, all other messages wait behind the retries. The event is sent on each change.
     RetryWindowChanged {
         /// The listener's subscription.
         subscription: SubscriptionId,
         /// Whether the window is full now.
         is_full: bool,
     },
-    /// Messages wait because a message that may have crashed a process must run alone, or they no
-    /// longer do. Sent when that changes.
+    /// The provider has started or stopped holding messages back to isolate a suspect message.
+    ///
+    /// A message that may have crashed a process must run alone, so other messages have to wait. The event is sent on each change.
     IsolationChanged {
         /// The consumer's subscription.
         subscription: SubscriptionId,
         /// Whether messages wait now.
         is_isolating: bool,
     },
-    /// A consumer has a new problem, or no longer has one. The provider keeps trying to recover.
+    /// A consumer has a new problem, or is healthy again. While a problem lasts, the provider keeps trying to recover.
     HealthChanged {
         /// The consumer's subscription.
         subscription: SubscriptionId,
         /// The problem, or `None` if the consumer is healthy again.
         problem: Option<ConsumerProblem>,
     },
-    /// An XA branch that this connection took part in was committed or rolled back, possibly on another
-    /// connection. Only the embedded broker sends this event, which its protocol acceptors use.
+    /// An XA branch that this connection took part in was committed or rolled back, possibly on another connection.
+    ///
+    /// Only the embedded broker sends this event, which its protocol acceptors use.
     BranchCompleted {
         /// The id of the branch.
         xid: Xid,

@@ -10,8 +10,9 @@ use crate::destination::Destination;
 
 static GAUGES: Mutex<Vec<Weak<Gauge>>> = Mutex::new(Vec::new());
 
-/// The number of messages that wait at the broker for one queue or subscription. Applications publish it as
-/// `corriere_consumer_lag_messages`. Clones share the value.
+/// The number of messages that wait at the broker for one queue or subscription.
+///
+/// Applications publish it as `corriere_consumer_lag_messages`. Clones share the value.
 #[derive(Clone, Debug)]
 pub struct LagGauge(Arc<Gauge>);
 
@@ -24,19 +25,21 @@ struct Gauge {
 }
 
 impl LagGauge {
-    /// Creates a gauge that is listed from its first value until its last clone is dropped.
+    /// Creates a gauge. The gauge is listed from the time that it gets its first value until its last clone is dropped.
     #[must_use]
     pub fn register(destination: &Destination, kind: &SubscriptionKind) -> Self {
         let subscription = kind.name().cloned().unwrap_or_default();
         let messages = Default::default();
         let oldest = Default::default();
         let gauge = Arc::new(Gauge { destination: destination.clone(), subscription, messages, oldest });
+
         // Each temporary name would add a series that a metrics recorder cannot remove.
         if !destination.is_temporary() {
             let mut gauges = GAUGES.lock();
             gauges.retain(|gauge| gauge.strong_count() > 0);
             gauges.push(Arc::downgrade(&gauge));
         }
+
         Self(gauge)
     }
 
@@ -51,7 +54,7 @@ impl LagGauge {
         *self.0.oldest.lock() = Some(age);
     }
 
-    /// Returns the destination, the subscription name and the age of each gauge that has one.
+    /// Returns the destination, the subscription name and the age of the oldest message, for each gauge that has recorded an age.
     #[must_use]
     pub fn all_ages() -> Vec<(Destination, Arc<str>, Duration)> {
         Self::list(|gauge| *gauge.oldest.lock())

@@ -16,15 +16,17 @@ use crate::message::Message;
 /// The start of the reserved topic name under which the broker lists a mailbox.
 pub const MAILBOX_TOPIC_PREFIX: &str = "$corriere.mailbox.";
 
-/// Name of an `int` property. If a connection with a durable mailbox sends a persistent message with this property
-/// outside a transaction, the broker adds that key to the mailbox's state, atomically with storing the message.
+/// Name of an `int` property.
+///
+/// If a connection with a durable mailbox sends a persistent message with this property outside a transaction, the broker adds that key to the mailbox's state, atomically with storing the message.
 pub const MAILBOX_STATE_KEY: &str = "mailboxStateKey";
 
 /// A request that concerns the connection's mailbox. It completes when its changes are durable.
 #[derive(Clone, Debug)]
 pub enum MailboxCommand {
-    /// Opens the mailbox and its consumer. Completes with [`Confirmation::Resumed`](super::Confirmation::Resumed) if
-    /// the mailbox existed. The caller must then bind or unbind each of its filters, so that they are authorized.
+    /// Opens the mailbox and its consumer.
+    ///
+    /// Completes with [`Confirmation::Resumed`](super::Confirmation::Resumed) if the mailbox existed. The caller must then bind or unbind each of its filters, so that they are authorized.
     ///
     /// The topics that the connection publishes to are no longer charged to its user. Instead, the broker keeps only
     /// a limited number of such topics.
@@ -33,14 +35,16 @@ pub enum MailboxCommand {
     Bind {
         /// The filter.
         filter: MailboxFilter,
-        /// Whether to add the matching messages that were published with [`RETAIN`](crate::message::RETAIN). They can
-        /// arrive after the command has completed. A durable mailbox gets the persistent ones even if the broker restarts.
+        /// Whether to add the matching messages that were published with [`RETAIN`](crate::message::RETAIN).
+        ///
+        /// These messages can arrive after the command has completed. A durable mailbox gets the persistent retained messages even if the broker restarts.
         replays_retained: bool,
         /// The id and the prefetch of a consumer to open on the filter's group.
         consumer: Option<(SubscriptionId, u32)>,
     },
-    /// Removes a filter, if it exists. The mailbox keeps the messages that it has already received. The caller must
-    /// close its consumer of `group`.
+    /// Removes a filter, if it exists.
+    ///
+    /// The mailbox keeps the messages that it has already received. The caller must close its consumer of `group`.
     Unbind {
         /// See [`MailboxFilter::topic`].
         topic: Destination,
@@ -82,7 +86,9 @@ pub struct OpenMailbox {
     pub expiry: Duration,
     /// The message to publish after the connection has ended. Its time to live starts when it is published.
     pub will: Option<Arc<Message>>,
-    /// How long the will waits, unless the mailbox ends earlier. Resuming the mailbox in that time cancels the will.
+    /// The delay before the will is published.
+    ///
+    /// If the mailbox ends earlier, the delay ends with it. Resuming the mailbox during the delay cancels the will.
     pub will_delay: Duration,
 }
 
@@ -91,8 +97,9 @@ pub struct OpenMailbox {
 pub struct MailboxFilter {
     /// A topic, which may have wildcards.
     pub topic: Destination,
-    /// If set, the messages go to a shared subscription instead of the mailbox. That subscription exists while any
-    /// mailbox of the same user has a filter with this group and topic.
+    /// If set, the messages go to a shared subscription instead of the mailbox.
+    ///
+    /// That subscription exists while any mailbox of the same user has a filter with this group and topic.
     pub group: Option<Arc<str>>,
     /// Whether the filter collects persistent messages while the mailbox has no connection.
     pub collects_offline: bool,

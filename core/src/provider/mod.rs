@@ -1,4 +1,4 @@
-//! The provider SPI, through which the client and the protocol acceptors talk to a broker.
+//! The provider SPI (service provider interface), through which the client and the protocol acceptors talk to a broker.
 //!
 //! After [`Provider::connect`], every operation is a [`Command`] passed to [`ProviderConnection::submit`].
 //! `submit` is synchronous, so it can be called from `Drop` or under a lock. Commands take effect in
@@ -73,7 +73,7 @@ use crate::time::Clock;
 /// A source of connections to an embedded or remote broker.
 #[async_trait]
 pub trait Provider: Debug + Send + Sync {
-    /// Returns the constant facts about the broker. Default: those of Corriere's own broker.
+    /// Returns the constant facts about the broker. The default is the profile of Corriere's own broker.
     fn profile(&self) -> Profile {
         Profile::CORRIERE
     }
@@ -84,8 +84,9 @@ pub trait Provider: Debug + Send + Sync {
         Clock::system()
     }
 
-    /// Checks, without connecting, that the provider can use `destination` with `selector`. Applications call
-    /// this method at startup, when a remote broker may be unreachable.
+    /// Checks, without connecting, that the provider can use `destination` with `selector`.
+    ///
+    /// Applications call this method at startup, when a remote broker may be unreachable.
     ///
     /// # Errors
     /// Fails if every connection of this provider would reject the destination or the selector.
@@ -97,7 +98,9 @@ pub trait Provider: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Checks, without connecting, a listener's `cursor`, or another consumer's if it is not the default.
+    /// Checks a consumer's `cursor` without connecting.
+    ///
+    /// A listener's cursor is always checked. The cursor of any other consumer is checked only if it differs from the default.
     ///
     /// # Errors
     /// Returns the reason if the broker has no such setting, or cannot use its value for `destination`.
@@ -105,7 +108,9 @@ pub trait Provider: Debug + Send + Sync {
         if cursor.is_default() { Ok(()) } else { Err(cursor.refusal()) }
     }
 
-    /// Returns a consumer's group, if every queue of the broker is a log that each group reads for itself, as on Kafka.
+    /// Returns the consumer group that a consumer belongs to.
+    ///
+    /// This applies only to a broker such as Kafka, where every queue is a log that each group reads independently.
     fn consumer_group(
         &self,
         _destination: &Destination,
@@ -116,23 +121,26 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
-    /// Returns the queues in which the dead letters of `source` can be, unless its consumer names one. The result is empty
-    /// if they are discarded.
+    /// Returns the queues that can contain the dead letters of `source` if the consumer does not name its own dead-letter queue.
+    ///
+    /// The result is empty if dead letters are discarded.
     fn dead_letter_queues(&self, source: &Destination) -> Vec<Destination> {
         Vec::from_iter(source.default_dead_letter_queue())
     }
 
-    /// Returns the policy to which a consumer of `destination` applies its overrides, or `None` if the server may have one
-    /// that it does not tell its clients.
+    /// Returns the base policy to which a consumer of `destination` applies its overrides.
+    ///
+    /// Returns `None` if the server may have a policy that it does not reveal to its clients.
     fn redelivery_policy(&self, _destination: &Destination) -> Option<RedeliveryPolicy> {
         Some(RedeliveryPolicy::default())
     }
 
-    /// Checks, without connecting, a message that an outbox is about to store and will send later. Its headers are set.
-    /// The outbox can apply a single delay itself, but not a recurring schedule.
+    /// Checks, without connecting, a message that an outbox is about to store and will send later.
+    ///
+    /// The message's headers are already set. The outbox can apply a single delay itself, but it cannot apply a recurring schedule.
     ///
     /// # Errors
-    /// Fails if the broker would reject the message however often it was sent, for example for its group or its size.
+    /// Fails if the broker would reject the message on every attempt, for example because of its group or its size.
     fn check_send(&self, _message: &Message) -> Result<(), ProviderError> {
         Ok(())
     }
@@ -155,7 +163,9 @@ pub trait Provider: Debug + Send + Sync {
         None
     }
 
-    /// Returns whether a queue has ever had a consumer, or a topic has a subscription, if the provider knows it without I/O.
+    /// Returns whether a queue has ever had a consumer, or whether a topic has a subscription.
+    ///
+    /// Returns `None` if the provider cannot tell without I/O.
     fn has_receiver(&self, _destination: &Destination) -> Option<bool> {
         None
     }
@@ -176,20 +186,23 @@ pub trait ProviderConnection: Debug + Send + Sync {
     /// Returns the features that the connected broker supports. They are fixed for the connection's lifetime.
     fn capabilities(&self) -> Capabilities;
 
-    /// Returns `false` while the connection stays open although its broker does not answer. Does no I/O. A provider that
-    /// ends such a connection need not override this method.
+    /// Returns `false` while the connection is open but its broker does not answer.
+    ///
+    /// This method does no I/O. A provider that closes unresponsive connections does not need to override it.
     fn is_responsive(&self) -> bool {
         true
     }
 
-    /// Returns the queue that takes the place of [`Provider::dead_letter_queues`], if the handshake has shown that this
-    /// broker has another default.
+    /// Returns the broker's default dead-letter queue, if the handshake has shown that it differs from [`Provider::dead_letter_queues`].
+    ///
+    /// The returned queue then takes precedence.
     fn dead_letter_queue(&self) -> Option<Destination> {
         None
     }
 
-    /// Returns the selected messages that wait in this connection for their next attempt, and applies the request's change
-    /// to them. A provider whose broker keeps them need not override this method.
+    /// Returns the selected messages that wait in this connection for their next attempt, and applies the request's change to them.
+    ///
+    /// A provider does not need to override this method if its retries wait in the broker.
     fn waiting_retries(&self, _request: RetryRequest) -> BoxFuture<'static, Vec<WaitingRetry>> {
         Box::pin(std::future::ready(Vec::new()))
     }
@@ -201,22 +214,24 @@ pub trait ProviderConnection: Debug + Send + Sync {
     /// Awaiting the [`Receipt`] is optional. Dropping the receipt does not cancel the command.
     fn submit(&self, command: Command) -> Receipt;
 
-    /// Submits a fire-and-forget command, with the same ordering guarantee as `submit`. The provider may
-    /// persist the command lazily, so its effect can be lost in a crash.
+    /// Submits a fire-and-forget command, with the same ordering guarantee as `submit`.
+    ///
+    /// The provider may persist the command lazily, so its effect can be lost in a crash.
     fn submit_oneway(&self, command: Command) {
         drop(self.submit(command));
     }
 
-    /// Repeats a send that was unconfirmed when an earlier connection failed, with the same ordering guarantee as
-    /// `submit`. The broker may already have the message. Override this method if the broker cannot safely receive
-    /// a message id twice.
+    /// Repeats a send that was unconfirmed when an earlier connection failed, with the same ordering guarantee as `submit`.
+    ///
+    /// The broker may already have the message. Override this method if the broker cannot safely receive a message id twice.
     fn resend(&self, send: SendMessage) -> Receipt {
         self.submit(Command::Send(send))
     }
 }
 
-/// Receives a connection's deliveries and events. The provider calls it in order and never concurrently.
-/// Implementations must not block or wait for the provider.
+/// Receives a connection's deliveries and events.
+///
+/// The provider calls it in order and never concurrently. Implementations must not block or wait for the provider.
 pub trait DeliverySink: Debug + Send + Sync {
     /// Accepts a batch of deliveries. Deliveries for the same subscription appear in dispatch order.
     fn deliver(&self, batch: Vec<Dispatch>);
@@ -224,8 +239,9 @@ pub trait DeliverySink: Debug + Send + Sync {
     /// Handles a connection event.
     fn notify(&self, event: Event);
 
-    /// Discards the deliveries among `numbers` that the application has not received yet, and
-    /// returns their numbers. The client never settles a discarded delivery. Both lists ascend.
+    /// Discards the deliveries among `numbers` that the application has not received yet, and returns their numbers.
+    ///
+    /// The client never settles a discarded delivery. Both `numbers` and the result are in ascending order.
     ///
     /// The default discards nothing, which suits a sink that has passed its deliveries on.
     fn withdraw(&self, _subscription: SubscriptionId, _numbers: &[u64]) -> Vec<u64> {

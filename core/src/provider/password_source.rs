@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::ProviderError;
 
-/// How long a source may take. Without a limit, a hanging token endpoint would block reconnection for ever.
+/// The timeout for fetching a password. Without a timeout, a hanging token endpoint would block reconnection forever.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Fetch = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;

@@ -42,13 +42,14 @@ pub struct Receipt(State);
 #[derive(Debug)]
 enum State {
     Done,
-    /// Any other result. It is rare and large, and every send moves its receipt several times.
+    /// Any other immediate result. It is boxed because it is rare and large, and every send moves its receipt several times.
     Ready(Option<Box<Result<Confirmation, ProviderError>>>),
     Pending(oneshot::Receiver<Result<Confirmation, ProviderError>>),
 }
 
-/// The sending half of a [`Receipt`]. If the confirmer is dropped without sending a result, the receipt fails
-/// with [`ProviderError::ConnectionLost`].
+/// The sending half of a [`Receipt`].
+///
+/// If the confirmer is dropped without sending a result, the receipt fails with [`ProviderError::ConnectionLost`].
 #[derive(Debug)]
 pub struct Confirmer(oneshot::Sender<Result<Confirmation, ProviderError>>);
 

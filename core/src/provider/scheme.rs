@@ -10,8 +10,9 @@ use crate::cargo_feature;
 pub struct ProviderScheme {
     /// The URL scheme that the provider handles, without the trailing colon.
     pub scheme: &'static str,
-    /// Returns the provider for `address`, which is the URL without its scheme. Its query has only the options that
-    /// are named after the scheme, such as `kafka.linger.ms`.
+    /// Returns the provider for `address`, which is the URL without its scheme.
+    ///
+    /// Its query has only the options that are named after the scheme, such as `kafka.linger.ms`.
     pub open: fn(address: &str) -> Result<Arc<dyn Provider>, ProviderError>,
 }
 
@@ -31,6 +32,7 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
         known.push(format!("`{}:`", candidate.scheme));
     }
     known.sort_unstable();
+
     // The options may contain secrets.
     let address = address.split('?').next().unwrap_or_default();
     Err(ProviderError::Unreachable {
@@ -43,7 +45,9 @@ pub fn provider_for(scheme: &str, address: &str) -> Result<Arc<dyn Provider>, Pr
     })
 }
 
-/// Says which Cargo feature to enable, if `scheme` belongs to a provider of Corriere that the program was built without.
+/// Returns advice on which Cargo feature to enable for `scheme`.
+///
+/// Returns `None` unless the scheme belongs to one of Corriere's providers, and the program was built without that provider.
 #[must_use]
 pub fn missing_feature(scheme: &str) -> Option<String> {
     let feature = cargo_feature::of_scheme(scheme)?;

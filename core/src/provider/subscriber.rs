@@ -1,6 +1,8 @@
-//! The consumer that a dead letter names. The module `dead_letter` writes and reads it.
+//! Identifies the consumer in which a dead letter has failed. The `dead_letter` module writes and reads this identity.
 
-/// Tells one reader of a destination from the others. Several can fail on one message, and share a dead-letter queue.
+/// Identifies one of the readers of a destination.
+///
+/// Several readers can fail on the same message and share a dead-letter queue, so a dead letter records its reader.
 #[derive(Clone, Debug, Default)]
 pub struct Subscriber {
     pub(crate) subscription: Option<String>,

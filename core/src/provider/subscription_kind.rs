@@ -25,8 +25,9 @@ pub enum SubscriptionKind {
     /// A subscription in which each message goes to one of several consumers. It is deleted when its last
     /// consumer closes.
     Shared(Arc<str>),
-    /// A shared subscription that retains messages until it is deleted. If it has no consumers, subscribing
-    /// with a different topic or selector replaces it.
+    /// A shared subscription that retains messages until it is deleted.
+    ///
+    /// If it has no consumers, subscribing with a different topic or selector replaces it.
     SharedDurable(Arc<str>),
 }
 

@@ -30,7 +30,7 @@ impl RetryRequest {
 /// A way to end the wait of a failed message.
 #[derive(Clone, Debug)]
 pub enum RetryChange {
-    /// Ends the message's delay. The message keeps its attempts.
+    /// Ends the message's delay. The message's count of attempts does not change.
     RunNow,
     /// Acknowledges the message.
     Delete,
@@ -45,7 +45,7 @@ pub struct WaitingRetry {
     pub message: Arc<Message>,
     /// The number of attempts that have failed.
     pub failures: u32,
-    /// The error of the latest attempt, if that was in this process.
+    /// The error of the latest attempt, if the attempt ran in this process.
     pub last_error: Option<Arc<str>>,
     /// The time until the next attempt.
     pub delay: Duration,

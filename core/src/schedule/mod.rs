@@ -1,7 +1,6 @@
 //! Delayed and repeated delivery.
 //!
-//! A [`Schedule`] is stored in message properties, so a client can set one over any protocol. Applications
-//! list and cancel scheduled messages with a [`SchedulerRequest`].
+//! A [`Schedule`] is stored in message properties, so a client can schedule a message over any protocol. Applications list and cancel scheduled messages with a [`SchedulerRequest`].
 
 mod request;
 
@@ -16,7 +15,9 @@ use crate::internal::{MessageErrorInternals, MessageInternals, PropertiesInterna
 use crate::message::{DELIVERY_TIME, Message, MessageError, Value};
 use crate::time::Timestamp;
 
-/// The start of the name of a queue whose one message is the progress of a recurring job, and waits for no consumer.
+/// The name prefix of the queues that store the progress of recurring jobs.
+///
+/// Such a queue contains a single message, which records the progress and is not waiting for a consumer.
 pub const PROGRESS_QUEUE_PREFIX: &str = "corriere.progress.";
 
 /// Name of the property that holds the delay before the first delivery, in milliseconds.
@@ -29,18 +30,21 @@ pub const REPEAT: &str = "AMQ_SCHEDULED_REPEAT";
 pub const CRON: &str = "AMQ_SCHEDULED_CRON";
 /// Name of the property that holds the job id, which is the id of the message that was originally scheduled.
 pub const JOB_ID: &str = "scheduledJobId";
-/// Name of the property with which a relay, such as the outbox, keeps the job id of a message that it sends under
-/// a new message id. The value is the message id that the application knows. Deliveries do not have this property.
+/// Name of the property that preserves the job id when a relay, such as the outbox, sends a message under a new message id.
+///
+/// The value is the message id that the application knows. Delivered messages do not have this property.
 pub const ORIGINAL_JOB_ID: &str = "corriereOriginalJobId";
 /// Name of the property that holds the next delivery time of a browsed job, in milliseconds since 1970.
 pub const NEXT_TIME: &str = "scheduledNextTime";
 /// Name of the property that holds how many times a browsed job has already been delivered.
 pub const DELIVERIES: &str = "scheduledDeliveries";
-/// Name of the property that holds the user who scheduled a browsed job. It is absent if the sender ran in the
-/// broker's process, or if the broker had no users.
+/// Name of the property that holds the user who scheduled a browsed job.
+///
+/// It is absent if the sender ran in the broker's process, or if the broker had no users.
 pub const OWNER: &str = "scheduledBy";
-/// Name of the property that is `true` if a browsed job is suspended, because its [`OWNER`] may no longer send to
-/// its destination. Other jobs do not have this property.
+/// Name of the property that is `true` if a browsed job is suspended, because its [`OWNER`] may no longer send to its destination.
+///
+/// Other jobs do not have this property.
 pub const SUSPENDED: &str = "scheduledSuspended";
 
 /// The common prefix of ActiveMQ's scheduling properties.
@@ -101,8 +105,9 @@ impl Schedule {
         Self::after(period).repeat(Self::FOREVER, period)
     }
 
-    /// Delivers the message at each time that matches `expression`, until the schedule is cancelled. The five
-    /// fields are the minute, hour, day of month, month and day of week. An invalid expression fails the send.
+    /// Delivers the message at each time that matches `expression`, until the schedule is cancelled.
+    ///
+    /// The five fields are the minute, hour, day of month, month and day of week. An invalid expression fails the send.
     #[must_use]
     pub fn cron(expression: impl Into<Arc<str>>) -> Self {
         Self { cron: Some(expression.into()), ..Self::default() }
@@ -145,6 +150,7 @@ impl Schedule {
                 }
             }
         }
+
         result.map(Self::validate).transpose()
     }
 
@@ -167,6 +173,7 @@ impl Schedule {
             Self::FOREVER => Value::Int(-1),
             count => i32::try_from(count).map_or(Value::Long(count.into()), Value::Int),
         });
+
         for (name, value) in [
             (DELIVERY_TIME, self.start.map(|time| long(time.0))),
             (CRON, self.cron.clone().map(Value::String)),

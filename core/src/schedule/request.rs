@@ -29,9 +29,9 @@ pub struct SchedulerRequest {
     pub destination: Option<Destination>,
     /// Selects only the messages whose next delivery time is in this range.
     pub due: RangeInclusive<Timestamp>,
-    /// Whether a `Remove` request that cancels nothing fails with
-    /// [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled). Default: `false`.
-    /// ActiveMQ ignores this field.
+    /// Whether a `Remove` request that cancels nothing fails with [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled).
+    ///
+    /// Default: `false`. ActiveMQ ignores this field.
     pub must_exist: bool,
 }
 
@@ -47,8 +47,9 @@ pub enum SchedulerAction {
 }
 
 impl SchedulerRequest {
-    /// Creates a request that selects the scheduled messages for `destination`, regardless of when they are
-    /// due. `None` selects the messages for all destinations.
+    /// Creates a request that selects the scheduled messages for `destination`, regardless of when they are due.
+    ///
+    /// `None` selects the messages for all destinations.
     #[must_use]
     pub fn new(action: SchedulerAction, destination: Option<Destination>) -> Self {
         Self { action, destination, due: ALL_TIMES, must_exist: false }
@@ -75,9 +76,11 @@ impl SchedulerRequest {
             Some("REMOVEALL") => Ok(SchedulerAction::RemoveAll),
             _ => Err("expected BROWSE, REMOVE or REMOVEALL"),
         };
+
         let destination = message.property::<String>(DESTINATION)?.map(|name| name.parse::<Destination>());
         let start = read_millis(message, START_TIME)?;
         let end = read_millis(message, END_TIME)?;
+
         Ok(Self {
             action: action.map_err(|reason| MessageError::property_value(ACTION, reason))?,
             destination: destination
@@ -103,6 +106,7 @@ impl SchedulerRequest {
             }
             SchedulerAction::RemoveAll => "REMOVEALL",
         };
+
         let properties = message.properties_mut_unchecked();
         properties.set_unchecked(ACTION, action.into());
         if let Some(destination) = &self.destination {
@@ -115,11 +119,13 @@ impl SchedulerRequest {
             properties.set_unchecked(START_TIME, long(self.due.start().0));
             properties.set_unchecked(END_TIME, long(self.due.end().0));
         }
+
         message
     }
 
-    /// Returns whether `listed`, a message returned by a `Browse` request, is due within this request's time
-    /// range. For a `Remove` request, the job id must match too.
+    /// Returns whether `listed`, a message returned by a `Browse` request, is due within this request's time range.
+    ///
+    /// For a `Remove` request, the job id must match too.
     #[must_use]
     pub fn selects(&self, listed: &Message) -> bool {
         let job_id = listed.properties().get(JOB_ID).and_then(Value::as_str);

@@ -8,9 +8,9 @@ use super::expr::{Expr, Field, MAX_CONVERTED_BYTES, Typing};
 pub(super) const MAX_SCANS: u64 = 64;
 
 const NODE: Cost = Cost { fixed: 32, per_kib: 0 };
-/// Examining each byte of a string.
+/// The cost of examining each byte of a string.
 const SCAN: Cost = Cost { fixed: 0, per_kib: 1_024 };
-/// Copying a string, or testing it for equality.
+/// The cost of copying a string, or of testing it for equality.
 const COPY: Cost = Cost { fixed: 0, per_kib: 32 };
 
 #[derive(Clone, Copy, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Cost {
 
 impl Cost {
     pub(super) fn of(root: &Expr) -> Self {
-        // A loop needs no stack for a deeply nested selector.
+        // Use a loop instead of recursion, so that a deeply nested selector needs no call stack.
         let mut total = Self::default();
         let mut unvisited = vec![root];
         while let Some(expr) = unvisited.pop() {
@@ -39,6 +39,7 @@ impl Cost {
                 _ => {}
             }
         }
+
         total
     }
 
@@ -90,7 +91,7 @@ impl Cost {
         }
     }
 
-    /// Returns the part of a comparison's cost that no literal limits.
+    /// Returns the part of a comparison's cost that is not bounded by the length of a literal.
     fn strings(left: &Expr, right: &Expr, typing: Typing) -> Self {
         let may_be_long = |operand: &Expr| {
             matches!(
@@ -98,6 +99,7 @@ impl Cost {
                 Expr::Field(Field::Property(_) | Field::MessageId | Field::CorrelationId | Field::Type)
             )
         };
+
         let has_literal = matches!(left, Expr::String(_)) || matches!(right, Expr::String(_));
         let equality = if may_be_long(left) && may_be_long(right) { COPY } else { Self::default() };
         if typing == Typing::ConvertStrings && !has_literal && (may_be_long(left) || may_be_long(right)) {

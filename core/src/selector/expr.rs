@@ -27,8 +27,9 @@ pub(super) enum Expr {
     /// that are applied from left to right.
     Arithmetic(Box<Expr>, Vec<(Operator, Expr)>),
     Compare(Comparison, Box<[Expr; 2]>, Typing),
-    /// A `BETWEEN` or `NOT BETWEEN` test. Both operators evaluate to false for a non-numeric value, so
-    /// `NOT BETWEEN` cannot be represented as the negation of `BETWEEN`.
+    /// A `BETWEEN` or `NOT BETWEEN` test.
+    ///
+    /// Both operators evaluate to false for a non-numeric value, so `NOT BETWEEN` cannot be represented as the negation of `BETWEEN`.
     Between {
         operands: Box<[Expr; 3]>,
         negated: bool,
@@ -110,18 +111,21 @@ impl Expr {
             }
             Self::IsNull(field) => field.read(message).is_none(),
         };
+
         Some(Scalar::Boolean(truth))
     }
 }
 
-/// Returns the form in which message ids and correlation ids are compared. An AMQP client knows its string id
-/// without the prefix that JMS clients see, and either form can end up in a reply or in a selector.
+/// Returns the form in which message ids and correlation ids are compared.
+///
+/// An AMQP client knows its string id without the prefix that JMS clients see, and either form can end up in a reply or in a selector.
 pub(super) fn comparable_id(id: &str) -> &str {
     id.strip_prefix(AMQP_NO_PREFIX).unwrap_or(id)
 }
 
-/// Evaluates `OR` or `AND` in SQL three-valued logic. `decisive` is the operand value that short-circuits:
-/// `true` for `OR`, `false` for `AND`.
+/// Evaluates `OR` or `AND` in SQL three-valued logic.
+///
+/// `decisive` is the operand value that short-circuits: `true` for `OR`, `false` for `AND`.
 fn combine(decisive: bool, operands: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let mut result = Some(!decisive);
     for operand in operands {
@@ -142,8 +146,9 @@ enum Scalar<'a> {
     Opaque,
 }
 
-/// A longer string is not converted, so the cost of a conversion does not depend on the message. The largest
-/// `double` has 309 digits.
+/// The length of the longest string that is converted.
+///
+/// The limit makes the cost of a conversion independent of the message. It leaves room for the largest `double`, which has 309 digits.
 pub(super) const MAX_CONVERTED_BYTES: usize = 512;
 
 impl Scalar<'_> {
@@ -212,8 +217,9 @@ pub(super) enum Field {
 }
 
 impl Field {
-    /// Maps an identifier to a header or property. Returns `None` for a `JMS`-prefixed name that is not
-    /// allowed in selectors, such as `JMSReplyTo`.
+    /// Maps an identifier to a header or property.
+    ///
+    /// Returns `None` for a `JMS`-prefixed name that is not allowed in selectors, such as `JMSReplyTo`.
     pub(super) fn resolve(name: &str) -> Option<Self> {
         Some(match name.strip_prefix("JMS") {
             Some("DeliveryMode") => Self::DeliveryMode,
@@ -235,6 +241,7 @@ impl Field {
         let headers = message.headers();
         let int = |value| Scalar::Number(Number::Int(value));
         let string = |value: &'a str| Scalar::String(value.into());
+
         Some(match self {
             Self::DeliveryMode => {
                 string(if headers.is_persistent() { "PERSISTENT" } else { "NON_PERSISTENT" })

@@ -70,6 +70,7 @@ impl fmt::Display for Token<'_> {
 pub(super) fn tokenize(mut rest: &str) -> Result<Vec<Token<'_>>, SelectorError> {
     let mut tokens = Vec::new();
     let mut column = 1;
+
     loop {
         let trimmed = rest.trim_ascii_start();
         column += rest.len() - trimmed.len();
@@ -112,13 +113,15 @@ fn scan(rest: &str) -> Result<(Kind, &str), String> {
     }
 }
 
-/// Returns whether `characters` form an identifier. Identifiers follow the same rules as property names, so
-/// that a selector can refer to any valid property.
+/// Returns whether `characters` form an identifier.
+///
+/// Identifiers follow the same rules as property names, so that a selector can refer to any valid property.
 fn is_identifier(characters: &[char]) -> bool {
     Properties::check_name(&String::from_iter(characters)).is_ok()
 }
 
 /// Returns the prefix of `text` that ends before the first character for which `accept` returns `false`.
+///
 /// `accept` receives the text consumed so far and the next character.
 fn take_while(text: &str, accept: impl Fn(&str, char) -> bool) -> &str {
     text.char_indices().find(|&(at, c)| !accept(&text[..at], c)).map_or(text, |(at, _)| &text[..at])

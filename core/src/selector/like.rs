@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum number of characters between two `%` wildcards, if one of them is a `_` wildcard.
+/// The maximum length of a segment between two `%` wildcards, if the segment contains a `_` wildcard.
 pub(super) const MAX_WILDCARD_CHARS: usize = WORDS * u64::BITS as usize;
 const WORDS: usize = 4;
 
@@ -38,7 +38,7 @@ struct ShiftAnd {
 }
 
 impl Pattern {
-    /// Returns `None` if a segment exceeds [`MAX_WILDCARD_CHARS`].
+    /// Parses a pattern. Returns `None` if a segment exceeds [`MAX_WILDCARD_CHARS`].
     pub(super) fn new(pattern: &str, escape: Option<char>) -> Option<Self> {
         let mut segments = Vec::new();
         let mut current = Vec::new();
@@ -51,6 +51,7 @@ impl Pattern {
                 (_, None) => current.push(Some(c)),
             }
         }
+
         let mut segments = segments.into_iter();
         let Some(first) = segments.next() else {
             return Some(Self { first: current, middle: Vec::new(), last: None });
@@ -122,6 +123,7 @@ impl ShiftAnd {
     fn find<'a>(&self, value: &'a str) -> Option<&'a str> {
         let last_word = (self.length - 1) / 64;
         let last_bit = 1_u64 << ((self.length - 1) % 64);
+
         // Bit `n` is set if the text read so far ends with the first `n + 1` characters of the segment.
         let mut partial = Positions::default();
         let mut rest = value.chars();
@@ -130,12 +132,14 @@ impl ShiftAnd {
                 Ok(index) => &self.characters[index].1,
                 Err(_) => &self.wildcards,
             };
+
             let mut carry = 1;
             for (word, matching) in partial.iter_mut().zip(matching) {
                 let next_carry = *word >> 63;
                 *word = ((*word << 1) | carry) & matching;
                 carry = next_carry;
             }
+
             if partial[last_word] & last_bit != 0 {
                 return Some(rest.as_str());
             }

@@ -60,6 +60,7 @@ impl Selector {
     /// nested too deeply, or is too expensive to evaluate.
     pub fn parse(source: &str) -> Result<Self, SelectorError> {
         let selector = Self::parse_stored(source)?;
+
         let scans = selector.0.cost.scans();
         if scans > MAX_SCANS {
             let message = format!(
@@ -68,11 +69,13 @@ impl Selector {
             );
             return Err(SelectorError::new(1, message));
         }
+
         Ok(selector)
     }
 
-    /// Returns whether `message` matches the selector. A message does not match if the condition evaluates to
-    /// SQL `UNKNOWN`, for example because a property is missing.
+    /// Returns whether `message` matches the selector.
+    ///
+    /// A message does not match if the condition evaluates to SQL `UNKNOWN`, for example because a property is missing.
     ///
     /// Does not allocate unless the selector refers to `JMSMessageID`.
     #[must_use]
@@ -99,7 +102,7 @@ pub impl Selector
 where
     Self: Sized,
 {
-    /// Like [`Selector::parse`], but without the limit on the cost, so that a stored selector keeps its meaning.
+    /// Like [`Selector::parse`], but does not limit the evaluation cost, so that a stored selector keeps its meaning.
     fn parse_stored(source: &str) -> Result<Self, SelectorError> {
         let condition = parser::parse(source)?;
         let uses_delivery_count = source.contains(DELIVERY_COUNT);
@@ -107,8 +110,9 @@ where
         Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count, cost })))
     }
 
-    /// Returns the most work that one evaluation can take, in units of roughly one nanosecond. `header_bytes`
-    /// is the message's [`Message::header_size`].
+    /// Returns an upper bound on the cost of one evaluation, in units of roughly one nanosecond.
+    ///
+    /// `header_bytes` is the message's [`Message::header_size`].
     fn cost(&self, header_bytes: usize) -> u64 {
         self.0.cost.for_size(header_bytes)
     }
@@ -121,9 +125,9 @@ where
         if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
     }
 
-    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when
-    /// comparing it with one. Use this for clients whose properties are always strings, such as STOMP
-    /// clients.
+    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when comparing it with one.
+    ///
+    /// Use this for clients whose properties are always strings, such as STOMP clients.
     ///
     /// # Errors
     /// See [`Selector::parse`].
@@ -134,8 +138,9 @@ where
         Self::parse(&format!("{}{source}", parser::CONVERT_STRINGS)).map(Some)
     }
 
-    /// Like [`Selector::matches`], but uses `delivery_count` as the value of `JMSXDeliveryCount`. Use this
-    /// for a queued message, whose delivery count header is not set yet.
+    /// Like [`Selector::matches`], but uses `delivery_count` as the value of `JMSXDeliveryCount`.
+    ///
+    /// Use this for a queued message, whose delivery count header is not set yet.
     fn matches_delivery(&self, message: &Message, delivery_count: u32) -> bool {
         if self.0.uses_delivery_count {
             self.matches(&message.clone().received(delivery_count))

@@ -32,11 +32,13 @@ impl Number {
             Some(("0b", rest)) => (2, rest),
             _ => (10, text.as_str()),
         };
+
         let digit = |c: char| c.is_digit(radix) || c == '_';
         let inner = |at: usize| text[..at].ends_with(digit) && text[at + 1..].starts_with(digit);
         if !text.match_indices('_').all(|(at, _)| inner(at)) {
             return None;
         }
+
         let text = text.replace('_', "");
         let number = match radix {
             16 if text.contains('p') => parse_float(&text, true),
@@ -85,6 +87,7 @@ impl Number {
             Operator::Multiply => a * b,
             Operator::Divide => a / b,
         };
+
         // For these four operators, narrowing the 64-bit result is the same as computing in 32 bits.
         match (self, other) {
             (Int(a), Int(b)) => integer(a.into(), b.into()).map(|n| Int(n as i32)),
@@ -113,6 +116,7 @@ fn parse_float(text: &str, hex: bool) -> Option<Number> {
     let single = text.ends_with('f');
     let text = text.strip_suffix(['f', 'd']).unwrap_or(text);
     let (mantissa, exponent) = text.split_once(if hex { 'p' } else { 'e' }).unwrap_or((text, ""));
+
     let value = if hex {
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits = u128::from_str_radix(&[whole, fraction].concat(), 16).ok()?;
@@ -125,6 +129,7 @@ fn parse_float(text: &str, hex: bool) -> Option<Number> {
     } else {
         text.parse().ok()?
     };
+
     let underflow = value == 0.0 && mantissa.contains(|c| c != '0' && c != '.');
     (value.is_finite() && !underflow).then_some(if single { Float(value as f32) } else { Double(value) })
 }

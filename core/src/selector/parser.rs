@@ -33,15 +33,18 @@ pub(super) fn parse(source: &str) -> Result {
         let column = source.char_indices().take_while(|&(at, _)| at <= MAX_SOURCE_BYTES).count();
         return Err(SelectorError::new(column, format!("length exceeds {MAX_SOURCE_BYTES} bytes")));
     }
+
     let (source, typing) = source
         .strip_prefix(CONVERT_STRINGS)
         .map_or((source, Typing::Strict), |rest| (rest, Typing::ConvertStrings));
+
     let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0 };
     let start = parser.peek();
     let expr = parser.or()?;
     if parser.peek().kind != Kind::End {
         return Err(parser.peek().expected("AND, OR or the end of the selector"));
     }
+
     Type::Boolean.check(expr, start)
 }
 
@@ -137,6 +140,7 @@ impl<'a> Parser<'a> {
             Expr::Field(field) => Ok(field),
             _ => Err(start.error(format!("the left operand of {operator} must be an identifier"))),
         };
+
         let is = self.eat("IS");
         let negated = self.eat("NOT");
         let expr = if is {
@@ -162,6 +166,7 @@ impl<'a> Parser<'a> {
         } else {
             left
         };
+
         Ok(if negated { Expr::Not(expr.into()) } else { expr })
     }
 
@@ -198,6 +203,7 @@ impl<'a> Parser<'a> {
     fn arithmetic(&mut self, operators: &[(&str, Operator)], operand: Rule<'a>) -> Result {
         let start = self.peek();
         let first = operand(self)?;
+
         let mut rest = Vec::new();
         while let Some(operator) = self.eat_any(operators) {
             if matches!(operator, Operator::Add) && [start.kind, self.peek().kind].contains(&Kind::String) {
@@ -205,6 +211,7 @@ impl<'a> Parser<'a> {
             }
             rest.push((operator, self.typed(Type::Number, operand)?));
         }
+
         rest.shrink_to_fit();
         Ok(if rest.is_empty() {
             first
@@ -218,6 +225,7 @@ impl<'a> Parser<'a> {
             let expr = self.nested(Self::or)?;
             return self.require(")").map(|()| expr);
         }
+
         let sign = self.eat_any(&[("+", 1), ("-", -1)]);
         match (sign, self.peek().kind) {
             (_, Kind::Number) => self.number(sign == Some(-1)),
@@ -253,6 +261,7 @@ impl<'a> Parser<'a> {
     fn field(&mut self) -> Result<Field> {
         let name = self.advance();
         let next = self.peek();
+
         if next.is("(") {
             return Err(
                 name.error(format!("cannot call {name}: functions are an unsupported ActiveMQ extension"))
@@ -261,6 +270,7 @@ impl<'a> Parser<'a> {
         if next.kind == Kind::String && (name.is("XPATH") || name.is("XQUERY")) {
             return Err(name.error(format!("{name} is an unsupported ActiveMQ extension")));
         }
+
         Field::resolve(name.text).ok_or_else(|| {
             name.expected(
                 "a property, JMSDeliveryMode, JMSPriority, JMSMessageID, JMSTimestamp, JMSCorrelationID or JMSType",
@@ -273,8 +283,9 @@ impl<'a> Parser<'a> {
         expected.check(rule(self)?, start)
     }
 
-    /// Parses a nested expression with `rule`, and fails if the nesting exceeds `MAX_DEPTH`. Every recursive
-    /// rule must use this method, so that no input can overflow the stack.
+    /// Parses a nested expression with `rule`, and fails if the nesting exceeds `MAX_DEPTH`.
+    ///
+    /// Every recursive rule must use this method, so that no input can overflow the stack.
     fn nested(&mut self, rule: Rule<'a>) -> Result {
         if self.depth == MAX_DEPTH {
             return Err(self.peek().error(format!("nesting exceeds {MAX_DEPTH} levels")));

@@ -1,9 +1,8 @@
-//! The rules of a lease, which the queues in PostgreSQL and the work in a data source share. The rules do no I/O.
+//! The rules for leases, shared by the queues in PostgreSQL and by the work in a data source. This module's rules do no I/O.
 //!
-//! A lease is a row that its holder renews. It ends only when somebody deletes that row, so the database alone knows whether
-//! it stands. These rules decide what a holder may do between two answers, and when another instance may delete the row. No
-//! failure appears in them: a lost socket matters only if it delays the next renewal. They measure with each instance's own
-//! monotonic clock, because the database's clock can step.
+//! A *lease* is a database row that its holder renews regularly. The lease ends only when somebody deletes the row, so only the database knows whether the lease is still valid. The rules decide what a holder may do between two answers from the database, and when another instance may delete the row.
+//!
+//! The rules have no cases for failures. A lost socket, for example, matters only if it delays the next renewal. The database's clock can jump, so each instance measures time with its own monotonic clock.
 
 #[cfg(test)]
 mod simulation;
@@ -16,8 +15,9 @@ use std::time::{Duration, Instant};
 pub use self::thread::run_on_own_thread;
 
 const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest time after which a holder without a renewal stops starting work. It keeps a long lease from hiding an
-/// outage from the health checks.
+/// The longest time for which a holder keeps starting work without a successful renewal.
+///
+/// Without this limit, a long lease would hide an outage from the health checks.
 const MAX_TIME_UNTIL_DOUBT: Duration = Duration::from_secs(6);
 const MAX_MISSED_LEASES: u32 = 6;
 
@@ -27,50 +27,53 @@ pub fn renewal_interval(length: Duration) -> Duration {
     (length / 5).min(MAX_RENEWAL_INTERVAL)
 }
 
-/// Returns how long a renewal may go unanswered before another one starts beside it, on a new connection.
+/// Returns how long a renewal may go unanswered before a second renewal starts in parallel, on a new connection.
 #[must_use]
 pub fn patience(length: Duration) -> Duration {
     2 * renewal_interval(length)
 }
 
-/// Returns the longest time from one renewal to the answer of the next that is still on time. A living instance also
-/// renews within this time after an outage.
+/// Returns the longest gap between renewals that still counts as on time.
+///
+/// The gap is measured from sending one renewal to receiving the answer to the next renewal. After an outage, a live instance also renews within this time.
 #[must_use]
 pub fn max_gap(length: Duration) -> Duration {
     renewal_interval(length) + patience(length)
 }
 
-/// Returns the time after which any instance may end a lease that has been missed. Without this limit, instances that keep
-/// crashing would never take over from each other.
+/// Returns the time after which any instance may end a lease whose holder has missed its renewal.
+///
+/// Without this limit, instances that keep crashing would never take over from each other.
 #[must_use]
 pub fn max_missed(length: Duration) -> Duration {
     length.saturating_mul(MAX_MISSED_LEASES)
 }
 
-/// What a holder knows of its own lease.
+/// A holder's latest successful renewal of its own lease.
 #[derive(Clone, Copy, Debug)]
 pub struct Renewal {
     /// The length of the lease.
     pub length: Duration,
-    /// When the latest successful renewal was sent. Nobody can have seen it earlier.
+    /// When the latest successful renewal was sent. No other instance can have seen the renewal before this time.
     pub sent_at: Instant,
 }
 
 impl Renewal {
-    /// Returns the time from which the holder must start no new work, well before anybody can end its lease.
+    /// Returns the time from which the holder must not start new work. This time is well before any other instance can end the lease.
     #[must_use]
     pub fn in_doubt_from(&self) -> Instant {
         self.sent_at + (self.length * 4 / 5).min(MAX_TIME_UNTIL_DOUBT)
     }
 
-    /// Returns whether [`Self::in_doubt_from`] has come.
+    /// Returns whether `now` has reached [`Self::in_doubt_from`].
     #[must_use]
     pub fn is_in_doubt(&self, now: Instant) -> bool {
         now >= self.in_doubt_from()
     }
 
-    /// Returns the time at which work that must never overlap is cancelled. The last tenth of the lease is left for the
-    /// cancellation.
+    /// Returns the time at which the holder cancels work that must never run on two instances at once.
+    ///
+    /// The last tenth of the lease is left for the cancellation to complete.
     #[must_use]
     pub fn expiring_from(&self) -> Instant {
         self.sent_at + self.length / 10 * 9
@@ -86,23 +89,26 @@ pub struct LeaseRow<Id> {
     pub version: i64,
     /// The length of the lease.
     pub length: Duration,
-    /// The time since some instance first noticed that a whole lease has passed without a renewal, by the database's
-    /// clock. The time of an outage that has prevented the renewal does not count.
+    /// How long the lease has been known to be overdue, by the database's clock.
+    ///
+    /// The time starts when an instance first notices that a whole lease length has passed without a renewal. An outage that has prevented the renewal does not count.
     pub missed_for: Duration,
 }
 
-/// An instance's own renewals, and what they have shown of the other leases. Call [`Self::on_renewed`] for each that succeeds.
+/// Tracks an instance's own renewals, and the leases of other instances that these renewals have read.
+///
+/// Call [`Self::on_renewed`] after each successful renewal.
 #[derive(Debug)]
 pub struct LeaseMonitor<Id> {
     own: Renewal,
     /// The time since which every renewal of this instance has been on time.
     on_time_since: Instant,
-    /// The other leases, each with the time since which it has had its version.
+    /// The leases of the other instances, each with the time at which its current version was first seen.
     others: HashMap<Id, (LeaseRow<Id>, Instant)>,
 }
 
 impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
-    /// Creates the monitor of an instance whose own lease has `length`, and has just begun.
+    /// Creates the monitor for an instance that has just acquired a lease of the given `length`.
     #[must_use]
     pub fn new(length: Duration, now: Instant) -> Self {
         Self { own: Renewal { length, sent_at: now }, on_time_since: now, others: HashMap::new() }
@@ -120,12 +126,15 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
         !self.others.is_empty()
     }
 
-    /// Records a renewal that was sent at `sent_at`, and whose answer lists the leases of the `others`.
+    /// Records a successful renewal that was sent at `sent_at`.
+    ///
+    /// `others` contains the leases of the other instances, as listed in the database's answer.
     pub fn on_renewed(&mut self, sent_at: Instant, now: Instant, others: Vec<LeaseRow<Id>>) {
         if !self.is_on_time(now) {
             self.on_time_since = now;
         }
         self.own.sent_at = self.own.sent_at.max(sent_at);
+
         let previous = std::mem::take(&mut self.others);
         for row in others {
             let since = match previous.get(&row.id) {
@@ -136,8 +145,9 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
         }
     }
 
-    /// Returns the leases that this instance may end. Its own renewals must prove that their holders could have renewed,
-    /// which nobody can during an outage or behind a full pooler.
+    /// Returns the leases that this instance may end.
+    ///
+    /// No holder can renew during an outage or while a pooler is full. This instance's own renewals must therefore prove that the holder of a lease could have renewed it. The proof is not needed once a lease has been overdue for [`max_missed`].
     #[must_use]
     pub fn lapsed(&self, now: Instant) -> Vec<LeaseRow<Id>> {
         let mut lapsed = Vec::new();

@@ -32,7 +32,7 @@ struct Process {
     row: usize,
     lease_monitor: LeaseMonitor<usize>,
     next_attempt: Instant,
-    /// When the oldest renewal was sent that will still arrive.
+    /// The send time of the oldest renewal that will still arrive.
     in_flight: Option<Instant>,
 }
 
@@ -41,7 +41,7 @@ struct World {
     draws: u64,
     now: Instant,
     database_time: i64,
-    /// The length of the leases that begin from now on. A recurring job has a longer one than its instance.
+    /// The length of the leases that begin from now on. A recurring job has a longer lease than its instance.
     length: Duration,
     rows: Vec<Row>,
     processes: Vec<Process>,

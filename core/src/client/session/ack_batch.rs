@@ -40,12 +40,14 @@ pub fn pipeline_acks<F: Future>(
         session.inner.is_listener_running.store(true, Ordering::Relaxed);
         let poll = future.as_mut().poll(context);
         session.inner.is_listener_running.store(false, Ordering::Relaxed);
+
         for (subscription, tracker) in &mut session.inner.state.lock().subscriptions {
             tracker.acked_at = None;
             if tracker.batching().flush_point == FlushPoint::Suspension {
                 session.inner.flush_batch(*subscription, tracker);
             }
         }
+
         poll
     })
 }
@@ -86,6 +88,7 @@ impl SessionInner {
     ) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
+
         let mut has_acks = false;
         // Delivery numbers can jump after a reconnect, so the range may be far larger than the set.
         while let Some(number) = tracker.unsettled.pop_first_in(numbers.clone()) {
@@ -95,18 +98,21 @@ impl SessionInner {
         if !has_acks {
             return false;
         }
+
         self.flush_if_due(subscription, tracker);
         // A receive flushes the batch only before it starts waiting, so a receive that is already waiting
         // will not flush this ack.
         if tracker.unsettled.is_empty() && tracker.is_idle() {
             self.flush_on_idle(subscription, tracker);
         }
+
         let should_yield = tracker.batched.is_empty() && !tracker.is_idle();
         if !tracker.is_open {
             remove_if_settled(state, subscription);
         } else if tracker.unsettled.is_empty() {
             state.unsettled.remove(subscription.0);
         }
+
         should_yield
     }
 
@@ -122,7 +128,7 @@ impl SessionInner {
         remove_if_settled(state, subscription);
     }
 
-    /// Returns whether the consumer batches even the acks that are made outside a listener.
+    /// Returns whether the consumer also batches the acks that are made outside a listener.
     pub(in crate::client) fn acknowledges_lazily(&self, subscription: SubscriptionId) -> bool {
         let state = self.state.lock();
         state.subscriptions.get(&subscription).is_some_and(|it| it.is_lazy() && !it.has_redelivered)
@@ -136,6 +142,7 @@ impl SessionInner {
         let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
         // A listener that has already suspended will not flush this ack.
         let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
+
         let mut is_due = tracker.has_redelivered
             || !tracker.is_open
             || is_suspended
@@ -145,13 +152,16 @@ impl SessionInner {
             tracker.acked_at = is_listener_running.then_some(now);
             is_due = now >= flush_by;
         }
+
         if is_due {
             self.flush_batch(subscription, tracker);
         }
+
         is_due
     }
 
     /// Flushes the batch if the number of batched acks plus unsettled deliveries has reached the batch size.
+    ///
     /// Unsettled deliveries are included because they also occupy the prefetch window.
     #[inline]
     pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
@@ -184,8 +194,9 @@ impl SessionInner {
         receipts
     }
 
-    /// Passes the batched acks to `submit` as ranges of delivery numbers. Ranges are split where necessary, so
-    /// that no unsettled delivery is acknowledged.
+    /// Passes the batched acks to `submit` as ranges of delivery numbers.
+    ///
+    /// Ranges are split where necessary, so that no unsettled delivery is acknowledged.
     fn drain_batch(
         &self,
         subscription: SubscriptionId,
@@ -197,6 +208,7 @@ impl SessionInner {
         if tracker.batched.is_empty() {
             return;
         }
+
         let mut last = 0;
         {
             let mut ranges = tracker.batched.ranges().peekable();
@@ -210,6 +222,7 @@ impl SessionInner {
                 submit(Command::Acknowledge(ack));
             }
         }
+
         tracker.batched.clear();
         tracker.flush_by = tracker.batching().deadline(self.connection.clock().instant());
         tracker.on_acknowledged(last);

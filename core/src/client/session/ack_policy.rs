@@ -77,8 +77,9 @@ impl AckPolicy {
         }
     }
 
-    /// Returns how many messages the application receives before the consumer sends `MarkDelivered` to extend
-    /// its prefetch window. Returns `None` if the window is never extended.
+    /// Returns how many messages the application receives before the consumer sends `MarkDelivered` to extend its prefetch window.
+    ///
+    /// Returns `None` if the window is never extended.
     pub(super) fn report_threshold(self, prefetch: u32) -> Option<u64> {
         match self.mode {
             AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => None,

@@ -1,7 +1,6 @@
 //! Adapts a consumer's prefetch size to the speed of its application.
 //!
-//! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer needs a small
-//! one, so that messages do not wait in its buffer while other consumers are idle.
+//! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer needs a small prefetch, so that messages do not wait in its buffer while other consumers are idle.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +10,9 @@ const BUFFERED_WORK: Duration = Duration::from_millis(100);
 const MAX_MESSAGES: u32 = 1_000;
 /// The maximum total size of a consumer's prefetched messages. ActiveMQ does not limit prefetch by size.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
-/// The maximum factor by which the prefetch size can grow or shrink in one adjustment. This limits the effect
-/// of an unusually fast or slow message.
+/// The maximum factor by which the prefetch size can grow or shrink in one adjustment.
+///
+/// This limits the effect of an unusually fast or slow message.
 const MAX_STEP_FACTOR: u32 = 4;
 
 /// Computes a consumer's prefetch size from the measured processing time, which is the time from receiving
@@ -21,17 +21,19 @@ const MAX_STEP_FACTOR: u32 = 4;
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
     maximum: u32,
-    /// Whether each prefetched message is at risk, so that only successes may enlarge the prefetch.
+    /// Whether only successfully processed messages may increase the prefetch.
+    ///
+    /// This is set if the broker counts each return of a message, which puts every prefetched message at risk.
     is_cautious: bool,
-    /// `None` while the application waits for a message.
+    /// The current busy period, or `None` while the application waits for a message.
     busy: Option<Busy>,
-    /// The sample's processing time before the application last became busy.
+    /// The processing time that the sample had accumulated before the current busy period.
     sample_time: Duration,
     sample_messages: u32,
     sample_bytes: usize,
 }
 
-/// A time in which the application processes messages without a break.
+/// A period in which the application processes messages without a break.
 #[derive(Clone, Copy, Debug)]
 struct Busy {
     since: Instant,
@@ -60,7 +62,9 @@ impl AdaptivePrefetch {
         Self { is_cautious: true, ..Self::new(1, Some(limit)) }
     }
 
-    /// Records that the application has released a message. In an outage, failures are fast.
+    /// Records that the application has released a message.
+    ///
+    /// A cautious consumer then restarts its measurement. During an outage, handlers fail quickly, and that speed must not increase the prefetch.
     pub(super) fn on_release(&mut self) {
         if self.is_cautious {
             *self = Self::cautious(self.maximum);
@@ -72,8 +76,9 @@ impl AdaptivePrefetch {
         if self.is_cautious { self.minimum } else { self.minimum.max(2).min(self.maximum) }
     }
 
-    /// Records that the application has called `receive`. `bytes` is the size of the message that it got, or
-    /// `None` if no message was available. Returns the new prefetch size if it should change from `current`.
+    /// Records that the application has called `receive`.
+    ///
+    /// `bytes` is the size of the message that it got, or `None` if no message was available. Returns the new prefetch size if it should change from `current`.
     #[inline]
     pub(super) fn on_request(&mut self, now: Instant, bytes: Option<usize>, current: u32) -> Option<u32> {
         self.sample_bytes += bytes.unwrap_or(0);
@@ -81,12 +86,14 @@ impl AdaptivePrefetch {
             self.set_busy(now, bytes.is_some());
             return None;
         };
+
         self.sample_messages += 1;
         let is_complete =
             self.sample_messages >= current || now >= sample_end || self.sample_bytes >= MAX_BYTES;
         if !is_complete && bytes.is_some() {
             return None;
         }
+
         self.sample_time += now.saturating_duration_since(since);
         let target = if is_complete { self.end_sample(current) } else { None };
         self.set_busy(now, bytes.is_some());
@@ -103,14 +110,15 @@ impl AdaptivePrefetch {
         let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
         let ideal =
             u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
-        // The prefetch includes the running message. Without a second message in it, each message would wait for a round
-        // trip to the broker.
+
+        // The prefetch includes the message that is being processed. With a prefetch of 1, each message would therefore wait for a round trip to the broker.
         let least = if per_message < 2 * BUFFERED_WORK { 2 } else { 1 };
         let target = ideal
             .max(least)
             .min(u32::try_from(MAX_BYTES / average_bytes.max(1)).unwrap_or(u32::MAX))
             .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
             .clamp(self.minimum, self.maximum);
+
         // Each change is a command to the broker, so small changes are skipped.
         let is_significant = target <= current / 2 || target / 2 >= current || target == self.maximum;
         (is_significant && target != current).then_some(target)
@@ -121,9 +129,9 @@ impl AdaptivePrefetch {
 mod tests {
     use super::*;
 
-    /// Simulates a consumer that waits one second for each message of size `bytes`, then processes it for the
-    /// next of `durations_micros`. The prefetch size starts at `initial`. Returns each new prefetch size, in
-    /// order.
+    /// Simulates a consumer that waits one second for each message of size `bytes`, then processes it for the next of `durations_micros`.
+    ///
+    /// The prefetch size starts at `initial`. Returns each new prefetch size, in order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
         let mut adaptive = AdaptivePrefetch::new(1, None);
         let mut now = Instant::now();

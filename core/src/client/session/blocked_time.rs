@@ -1,5 +1,6 @@
-//! Measures how long a handler's sends are blocked, so that back pressure shows in its listener's status, and does not
-//! count towards its timeout. Nor does the wait for a database connection or a lock that other handlers hold.
+//! Measures how long a handler's sends are blocked.
+//!
+//! The listener's status uses this time to show back pressure. The time does not count towards the handler's timeout. The timeout also excludes waits for a database connection or a lock that other handlers hold.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +8,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A shorter wait is the normal cost of a send, so a handler that sends in an endless loop still times out.
+/// The shortest wait that counts as blocked.
+///
+/// A shorter wait is the normal cost of a send and counts towards the timeout, so a handler that sends in an endless loop still times out.
 const MIN_BLOCKED_WAIT: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -34,25 +37,25 @@ impl BlockedTime {
         CURRENT.scope(self.clone(), future)
     }
 
-    /// Returns the value that measures the calling future, if there is one.
+    /// Returns the `BlockedTime` that is measuring the calling future, if any.
     #[must_use]
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
-    /// Runs `wait`, whose time does not count towards the timeout of the calling handler. Calls must not overlap.
+    /// Runs `wait` without counting its duration towards the calling handler's timeout. Calls must not overlap.
     pub async fn exclude<F: Future>(wait: F) -> F::Output {
         let _excluded = Self::current().map(ExcludedWait::begin);
         wait.await
     }
 
-    /// Returns how long the pending sends have gone without an answer, or zero if there are none.
+    /// Returns how long the pending sends have waited for an answer, or zero if no send is pending.
     #[must_use]
     pub fn present_wait(&self) -> Duration {
         self.0.lock().since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the time so far, including a wait that has not ended.
+    /// Returns the total blocked time so far, including a wait that is still in progress.
     #[must_use]
     pub fn total(&self) -> Duration {
         let waits = self.0.lock();
@@ -69,7 +72,7 @@ impl Waits {
     }
 }
 
-/// A wait for something other than a send, which lasts until this value is dropped.
+/// A guard that measures a wait for something other than a send. Dropping the guard ends the wait.
 struct ExcludedWait(BlockedTime);
 
 impl ExcludedWait {
@@ -88,11 +91,11 @@ impl Drop for ExcludedWait {
     }
 }
 
-/// A send that waits for the broker until this value is dropped.
+/// A guard that marks a send as waiting for the broker. Dropping the guard ends the wait.
 pub(super) struct PendingSend(BlockedTime);
 
 impl PendingSend {
-    /// Returns `None` outside [`BlockedTime::measure`].
+    /// Starts measuring a send. Returns `None` if called outside [`BlockedTime::measure`].
     #[inline]
     pub(super) fn begin() -> Option<Self> {
         let time = BlockedTime::current()?;

@@ -50,12 +50,14 @@ impl QueueBrowser {
         if let Some(CloseReason::Closed) = self.buffer.close_reason() {
             return Err(JmsError::closed(OPERATION, "browser"));
         }
+
         let buffer = Arc::clone(&self.buffer);
         loop {
             let changed = buffer.changed().notified();
             tokio::pin!(changed);
             // Register for notification before checking the buffer, to avoid a lost wakeup.
             changed.as_mut().enable();
+
             // Read the flag before popping, or a final message that arrives in between would be missed.
             let is_complete = buffer.is_complete();
             match buffer.pop(|_| true) {
@@ -70,6 +72,7 @@ impl QueueBrowser {
                 Err(CloseReason::Closed) => return Ok(None),
                 Err(CloseReason::Failed(error)) => return Err(error.into()),
             }
+
             changed.await;
         }
     }
@@ -85,8 +88,9 @@ impl QueueBrowser {
         }
     }
 
-    /// Extracts the message from `dispatch`, or returns `None` if the message has expired. Also replenishes
-    /// the provider's credit once half of the prefetch window has been consumed.
+    /// Extracts the message from `dispatch`, or returns `None` if the message has expired.
+    ///
+    /// Also replenishes the provider's credit once half of the prefetch window has been consumed.
     fn deliver(&mut self, dispatch: Dispatch) -> Option<Message> {
         let connection = self.session.inner().connection();
         self.used_credit += 1;
@@ -94,6 +98,7 @@ impl QueueBrowser {
             let credit = std::mem::take(&mut self.used_credit);
             drop(connection.submit(Command::GrantCredit { subscription: self.subscription, credit }));
         }
+
         let Dispatch { message, delivery_count, .. } = dispatch;
         if message.headers().is_expired(connection.clock().now()) {
             return None;

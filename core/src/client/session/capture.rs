@@ -8,16 +8,18 @@ use super::{Session, SessionInner};
 use crate::error::JmsError;
 use crate::message::Message;
 
-/// A guard that buffers the messages sent through a session. Dropping the guard discards the buffered
-/// messages and restores normal sending.
+/// A guard that buffers the messages sent through a session.
+///
+/// Dropping the guard discards the buffered messages and restores normal sending.
 #[derive(Debug)]
 pub struct SendCapture(Session);
 
 /// The methods of [`Session`] that only Corriere's own crates call.
 #[ext(SessionCaptureInternals)]
 pub impl Session {
-    /// Buffers all sends instead of submitting them to the provider. Until the guard is dropped, the session
-    /// also rejects acknowledgements and commits, because the buffered sends are not durable yet.
+    /// Buffers all sends instead of submitting them to the provider.
+    ///
+    /// Until the guard is dropped, the session also rejects acknowledgements and commits, because the buffered sends are not durable yet.
     fn capture_sends(&self) -> SendCapture {
         self.inner.state.lock().captured = Some(Vec::new());
         SendCapture(self.clone())

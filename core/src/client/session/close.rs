@@ -20,8 +20,9 @@ impl SessionInner {
     pub(super) async fn close(&self) -> Result<(), JmsError> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
-        // A refusal only concerns the effects of a handler. The earlier messages have their outcome either way.
+        // The owner may refuse the turn, but a refusal only concerns the effects of a handler. The outcome of the earlier messages is decided either way, so the result can be ignored.
         _ = self.take_turn("close", Access::Follow).await;
+
         if self.phase.swap(CLOSED, Ordering::AcqRel) == CLOSED {
             return Ok(());
         }
@@ -40,9 +41,11 @@ impl SessionInner {
             }
             state.subscriptions.keys().copied().collect()
         };
+
         for subscription in subscriptions {
             drop(self.close_subscription(subscription));
         }
+
         self.connection.remove_session(self.id);
         self.connection.submit(Command::CloseSession { session: self.id })
     }

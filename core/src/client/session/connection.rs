@@ -16,6 +16,7 @@ impl Connection {
     /// does not support `mode`.
     pub async fn create_session(&self, mode: AcknowledgeMode) -> Result<Session, JmsError> {
         self.inner().check_open("create_session")?;
+
         let needed = match mode {
             AcknowledgeMode::Individual => Some(Capability::IndividualAcknowledge),
             AcknowledgeMode::DupsOk => Some(Capability::DupsOkAcknowledge),
@@ -24,6 +25,7 @@ impl Connection {
         if let Some(capability) = needed.filter(|capability| !self.capabilities().has(*capability)) {
             return Err(JmsError::Unsupported(capability));
         }
+
         let id = SessionId(self.inner().next_number());
         let session = Session::open(self.inner(), id, mode);
         self.inner().add_session(id, session.downgrade())?;

@@ -76,8 +76,9 @@ impl Consumer {
         self.next("receive", self.is_auto_ack(), Wait::Forever).await
     }
 
-    /// Waits up to `timeout` for a message and returns `None` if none arrives. Unlike in JMS, a zero timeout
-    /// does not wait. Cancel safe.
+    /// Waits up to `timeout` for a message and returns `None` if none arrives.
+    ///
+    /// If `timeout` is zero, this method does not wait, which differs from JMS. This method is cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -86,8 +87,9 @@ impl Consumer {
         self.next("receive_timeout", self.is_auto_ack(), wait).await
     }
 
-    /// Returns the next message if one is available now. If the prefetch buffer is empty, this method polls
-    /// the broker before it returns `None`. Cancel safe.
+    /// Returns the next message if one is available now.
+    ///
+    /// If the prefetch buffer is empty, this method polls the broker before it returns `None`. Cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -95,15 +97,17 @@ impl Consumer {
         self.next("receive_no_wait", self.is_auto_ack(), Wait::No).await
     }
 
-    /// Returns a stream that calls [`Consumer::receive`] repeatedly. It ends when the consumer is closed or
-    /// after the first error. Dropping the stream loses no messages.
+    /// Returns a stream that calls [`Consumer::receive`] repeatedly.
+    ///
+    /// It ends when the consumer is closed or after the first error. Dropping the stream loses no messages.
     #[must_use]
     pub fn stream(&self) -> Messages<'_> {
         Messages { consumer: self, next: None, is_terminated: false }
     }
 
-    /// Registers a listener that is called for each message. The listeners of a session run one at a time.
-    /// Once a listener is set, the `receive` methods fail.
+    /// Registers a listener that is called for each message.
+    ///
+    /// The listeners of a session run one at a time. Once a listener is set, the `receive` methods fail.
     ///
     /// If the listener returns `Ok`, the message is acknowledged in `Auto` and `DupsOk` mode. In other modes
     /// the application must acknowledge or commit. If the listener returns `Err` or panics:
@@ -124,6 +128,7 @@ impl Consumer {
         const OPERATION: &str = "set_message_listener";
         self.session.inner().check_open(OPERATION)?;
         self.check_open(OPERATION)?;
+
         let reject =
             |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
         if self.receiver.is_pull() {
@@ -135,6 +140,7 @@ impl Consumer {
         if self.has_listener.swap(true, Ordering::AcqRel) {
             return reject("the consumer already has a message listener");
         }
+
         runtime.spawn(listener::run(self.session.downgrade(), self.receiver.clone(), listener));
         Ok(())
     }
@@ -154,6 +160,7 @@ impl Consumer {
         let session = self.session.inner();
         session.check_usable(OPERATION)?;
         self.check_open(OPERATION)?;
+
         let subscription = self.receiver.subscription;
         confirm_all(match session.mode() {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
@@ -165,8 +172,9 @@ impl Consumer {
         .await
     }
 
-    /// Returns the current prefetch size. A size of 0 means that messages are pulled on demand. If the
-    /// application did not set a size, the size may come from the broker's destination policy.
+    /// Returns the current prefetch size.
+    ///
+    /// A size of 0 means that messages are pulled on demand. If the application did not set a size, the size may come from the broker's destination policy.
     #[must_use]
     #[inline]
     pub fn prefetch(&self) -> u32 {
@@ -187,6 +195,7 @@ impl Consumer {
         let session = self.session.inner();
         session.check_open(OPERATION)?;
         self.check_open(OPERATION)?;
+
         let reject = |reason: String| Err(JmsError::IllegalState { operation: OPERATION, reason });
         if self.receiver.is_pull() {
             return reject(format!(
@@ -200,6 +209,7 @@ impl Consumer {
                     .to_owned(),
             );
         }
+
         session.set_prefetch(self.receiver.subscription, prefetch).await?;
         Ok(())
     }
@@ -233,6 +243,7 @@ impl Consumer {
         let Some(receipt) = session.close_subscription(self.receiver.subscription) else {
             return Ok(());
         };
+
         if self.has_listener.load(Ordering::Acquire) && !session.handlers().is_current() {
             // The lock is fair, so the session's other listeners cannot starve the close.
             drop(session.listener_lock().acquire().await);
@@ -263,6 +274,7 @@ impl Consumer {
             });
         }
         self.check_open(operation)?;
+
         match self.receiver.next(self.session.inner(), auto_ack, wait, None).await {
             Ok(delivery) => Ok(delivery),
             Err(CloseReason::Closed) => Ok(None),
@@ -270,8 +282,9 @@ impl Consumer {
         }
     }
 
-    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it automatically. Settle
-    /// the message with [`Delivery::acknowledge`] or [`Delivery::release`].
+    /// Waits for the next message like [`Consumer::receive`], but never acknowledges it automatically.
+    ///
+    /// Settle the message with [`Delivery::acknowledge`] or [`Delivery::release`].
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -305,8 +318,9 @@ pub impl Consumer {
         self.receiver.try_next(self.session.inner(), false, None).ok()?.delivery
     }
 
-    /// Waits until the prefetch buffer has a message, and leaves it there. Returns `false` if the consumer is closed. Cancel
-    /// safe.
+    /// Waits until the prefetch buffer contains a message, without removing the message.
+    ///
+    /// Returns `false` if the consumer is closed. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`JmsError::Provider`] if the connection is lost.
@@ -318,9 +332,9 @@ pub impl Consumer {
         }
     }
 
-    /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and
-    /// `DupsOk` mode, one ack covers all of them, and any earlier message that is still unacknowledged. Cancel
-    /// safe.
+    /// Waits for the next message, and returns it together with the rest of the prefetch buffer.
+    ///
+    /// In `Auto` and `DupsOk` mode, a single ack covers all returned messages. That ack also covers any earlier message that is still unacknowledged. This method is cancel safe.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -341,7 +355,7 @@ pub impl Consumer {
         self.receiver.buffer.len() > 0
     }
 
-    /// Waits until [`Self::has_buffered`] holds, without asking the broker for a message. Cancel safe.
+    /// Waits until [`Self::has_buffered`] returns `true`, without asking the broker for a message. Cancel safe.
     async fn wait_until_buffered(&self) {
         loop {
             let mut changed = std::pin::pin!(self.receiver.buffer.changed().notified());
@@ -391,6 +405,7 @@ impl Stream for Messages<'_> {
             self.is_terminated = true;
             return Poll::Ready(None);
         }
+
         let next = self.next.get_or_insert_with(|| Box::pin(consumer.receive()));
         let outcome = next.as_mut().poll(cx);
         if let Poll::Ready(outcome) = &outcome {
@@ -398,6 +413,7 @@ impl Stream for Messages<'_> {
             // End the stream after an error, which would otherwise repeat forever.
             self.is_terminated = !matches!(outcome, Ok(Some(_)));
         }
+
         outcome.map(Result::transpose)
     }
 }

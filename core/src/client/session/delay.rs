@@ -22,10 +22,12 @@ impl SessionInner {
         if let Err(error) = self.connection.factory().check_send(&message) {
             return Receipt::ready(Err(error));
         }
+
         if self.mode == AcknowledgeMode::Transacted {
             state.delayed.push(message);
             return Receipt::ready(Ok(Confirmation::Done));
         }
+
         let (confirmer, receipt) = Receipt::pending();
         tokio::spawn(async move {
             confirmer.confirm(store.hold(vec![message]).await.map(|()| Confirmation::Done));
@@ -33,8 +35,9 @@ impl SessionInner {
         receipt
     }
 
-    /// Commits a transaction that has delayed messages. They are stored first, so that a crash cannot lose them after
-    /// their input has been acknowledged. For the same reason, they are kept if the outcome of the commit is unknown.
+    /// Commits a transaction that has sent delayed messages.
+    ///
+    /// A crash must not lose the delayed messages after the received message that caused them has been acknowledged. They are therefore stored before the commit. For the same reason, they stay in the store if the outcome of the commit is unknown.
     pub(super) async fn commit_with_delayed(self: &Arc<Self>) -> Result<(), JmsError> {
         let stored = self.store_delayed().await;
         let outcome = self.commit().await;
@@ -47,7 +50,9 @@ impl SessionInner {
         outcome
     }
 
-    /// Returns the messages that it has stored. A failure or a cancellation makes the transaction rollback-only.
+    /// Writes the transaction's delayed messages to the delay store, and returns them.
+    ///
+    /// If the write fails or is cancelled, the transaction becomes rollback-only.
     async fn store_delayed(&self) -> Option<Vec<Arc<Message>>> {
         let (transaction, messages) = {
             let state = &mut *self.state.lock();
@@ -56,6 +61,7 @@ impl SessionInner {
             }
             (self.transaction(state), std::mem::take(&mut state.delayed))
         };
+
         let mut guard = self.guard_sends(transaction, None);
         let store = self.connection.factory().delay_store()?;
         let outcome = store.hold(messages.clone()).await;
@@ -63,6 +69,7 @@ impl SessionInner {
             guard.mark_rollback_only(error);
         }
         guard.disarm();
+
         outcome.is_ok().then_some(messages)
     }
 }

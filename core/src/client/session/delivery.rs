@@ -17,9 +17,9 @@ use crate::provider::{AckKind, Capability, Cause, Dispatch};
 
 /// A received message with methods to acknowledge or release it. Clones refer to the same delivery.
 ///
-/// To *acknowledge* a message tells the broker that it is done. To *release* it asks for a retry, dead-letters it or
-/// discards it. Either *settles* it. By default, a listener's message is settled when its handler returns, so a
-/// handler takes this argument only to learn about the attempt, or to acknowledge by itself:
+/// *Acknowledging* a message tells the broker that the message has been processed. *Releasing* a message asks the broker to retry it, to move it to a dead-letter queue, or to discard it. A message that has been acknowledged or released is *settled*.
+///
+/// By default, a listener settles each message when the handler returns. A handler therefore needs a `Delivery` argument only to find out about the current attempt, or to acknowledge the message manually:
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -44,14 +44,14 @@ pub struct Delivery {
     is_last_attempt: bool,
 }
 
-/// What [`Delivery::acknowledge`] covers, and whether it waits.
+/// Determines which messages [`Delivery::acknowledge`] covers, and whether it waits for the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AckStyle {
-    /// The session's mode decides.
+    /// Follows the session's acknowledgement mode.
     Session,
-    /// Only this message, even in `Client` mode.
+    /// Acknowledges only this message, even in `Client` mode.
     Individual,
-    /// Only this message, without waiting for the broker.
+    /// Acknowledges only this message, and does not wait for the broker.
     Pipelined,
 }
 
@@ -66,7 +66,7 @@ pub enum Release {
         /// The reason why the message could not be processed.
         cause: Cause,
     },
-    /// Dead-letters the message immediately.
+    /// Moves the message to its dead-letter queue immediately.
     DeadLetter {
         /// The reason why the message could not be processed.
         cause: Cause,
@@ -89,15 +89,16 @@ impl Delivery {
     #[inline]
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
         let Dispatch { subscription, number, mut message, delivery_count, is_last_attempt, .. } = dispatch;
-        // A provider that keeps the message can save this copy by marking the message itself.
+        // `make_mut` copies the message if the provider still has a reference to it. Such a provider can avoid the copy by marking the message as received itself.
         if !message.is_received(delivery_count) {
             Arc::make_mut(&mut message).mark_received(delivery_count);
         }
         Self { message, session, subscription, number, ack_style: AckStyle::Session, is_last_attempt }
     }
 
-    /// Waits until the broker has recorded this delivery attempt. Returns immediately unless the message is a
-    /// redelivery. The broker records the attempt even if the future is dropped.
+    /// Waits until the broker has recorded this delivery attempt.
+    ///
+    /// Returns immediately unless the message is a redelivery. The broker records the attempt even if the future is dropped.
     ///
     /// An attempt that crashes the process is only certain to count towards the redelivery limit if it was
     /// recorded first. Call this method after `receive` if processing the message might cause a crash.
@@ -129,10 +130,13 @@ impl Delivery {
         self.message.headers().delivery_count
     }
 
-    /// Returns whether the message is dead-lettered if this attempt fails. A postponement and back pressure are no failures.
+    /// Returns whether the message is dead-lettered if this attempt fails.
     ///
-    /// Do not compare [`delivery_count`](Self::delivery_count) with the limit instead: it can include a delivery that did
-    /// not count, and only the broker may know the limit. A saga counts its own attempts, which this method does not see.
+    /// Postponing the message does not count as a failure, and neither does back pressure.
+    ///
+    /// Use this method instead of comparing [`delivery_count`](Self::delivery_count) with the redelivery limit. The delivery count can include a delivery that did not count towards the limit, and the limit may be known only to the broker.
+    ///
+    /// A saga counts its attempts separately. This method does not take the saga's count into account.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -165,9 +169,9 @@ impl Delivery {
     /// - `Auto`, `DupsOk`: acknowledges only this message. The ack may be batched and sent later.
     /// - `Transacted`: does nothing. Messages are acknowledged on commit.
     ///
-    /// In a listener container, this method does not wait for the broker, so a crash can still redeliver the
-    /// message. Use [`Delivery::acknowledge_durably`] to wait. Elsewhere, it waits until the ack has taken
-    /// effect, unless the ack is batched. Once the future has been polled, dropping it does not cancel the ack.
+    /// In a listener container, this method does not wait for the broker, so the message can still be redelivered after a crash. Use [`Delivery::acknowledge_durably`] if you need to wait. Outside a listener container, this method waits until the ack has taken effect, unless the ack is batched.
+    ///
+    /// Once the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is closed. The message is then redelivered.
@@ -178,6 +182,7 @@ impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
+
         match self.ack_style {
             AckStyle::Pipelined => self.acknowledge_pipelined().await,
             AckStyle::Session if session.mode() == AcknowledgeMode::Client => {
@@ -190,9 +195,11 @@ impl Delivery {
         }
     }
 
-    /// Acknowledges only this message, and waits until the ack would survive a crash of this process or of the
-    /// broker's process. Call it instead of [`Delivery::acknowledge`] before a step that must never be repeated.
-    /// It costs a round trip. If the future is dropped, the message may or may not be acknowledged.
+    /// Acknowledges only this message, and waits until the acknowledgement is durable.
+    ///
+    /// A durable acknowledgement survives a crash of this process or of the broker's process. Call this method instead of [`Delivery::acknowledge`] before a step that must never be repeated. It costs a round trip to the broker.
+    ///
+    /// If the future is dropped, the message may or may not be acknowledged.
     ///
     /// ```
     /// async fn fire_once(delivery: corriere::core::Delivery) -> Result<(), corriere::core::JmsError> {
@@ -203,14 +210,15 @@ impl Delivery {
     /// ```
     ///
     /// # Errors
-    /// Returns [`JmsError::IllegalState`] if the session is closed or transacted, or if the message is already
-    /// settled. Returns [`JmsError::Provider`] if the broker does not confirm the ack. On RabbitMQ, which never confirms
-    /// an ack, returns [`JmsError::Unsupported`] and leaves the message unsettled.
+    /// - [`JmsError::IllegalState`] if the session is closed or transacted, or if the message is already settled.
+    /// - [`JmsError::Provider`] if the broker does not confirm the ack.
+    /// - [`JmsError::Unsupported`] on RabbitMQ, which never confirms an ack. The message stays unsettled.
     pub async fn acknowledge_durably(&self) -> Result<(), JmsError> {
         const OPERATION: &str = "acknowledge_durably";
         let session = self.session.inner();
         session.check_usable(OPERATION)?;
         session.check_not_capturing(OPERATION)?;
+
         let reject =
             |reason: &str| Err(JmsError::IllegalState { operation: OPERATION, reason: reason.to_owned() });
         if self.session.is_transacted() {
@@ -219,6 +227,7 @@ impl Delivery {
         if !self.session.connection().capabilities().has(Capability::DurableAcknowledge) {
             return Err(JmsError::Unsupported(Capability::DurableAcknowledge));
         }
+
         session.take_turn(OPERATION, Access::Use).await?;
         let Some(receipt) = session.settle_one(self.subscription, self.number, AckKind::Durable) else {
             return reject("the message is already settled; call this method instead of `acknowledge`");
@@ -227,8 +236,9 @@ impl Delivery {
         Ok(())
     }
 
-    /// Releases the message back to the broker. `release` specifies whether the message is redelivered,
-    /// dead-lettered or discarded. Does nothing if the message is already settled.
+    /// Releases the message back to the broker.
+    ///
+    /// `release` specifies whether the message is redelivered, dead-lettered or discarded. Does nothing if the message is already settled.
     ///
     /// In a transacted session, releasing a message also rolls back the current transaction, even if the
     /// message was received in an earlier transaction. Uncommitted sends are discarded, and all other
@@ -241,11 +251,13 @@ impl Delivery {
     pub async fn release(&self, release: Release) -> Result<(), JmsError> {
         let session = self.session.inner();
         session.check_usable("release")?;
+
         if !matches!(release, Release::Redeliver { .. }) {
-            // A final outcome must not overtake an earlier message that is being redelivered.
+            // Dead-lettering and discarding are final, so they must not overtake an earlier message that is being redelivered.
             session.take_turn("release", Access::Follow).await?;
         }
         session.take_turn("release", Access::Undo).await?;
+
         self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
             session.rollback_and_release(self.subscription, self.number, release.into()).await
@@ -303,8 +315,9 @@ pub impl Delivery {
         Self { ack_style: AckStyle::Individual, ..self }
     }
 
-    /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`]. Listener containers use
-    /// this, also because a cumulative ack could include another message that is still being processed.
+    /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`].
+    ///
+    /// Listener containers use this style. One reason is that a cumulative ack could include another message that is still being processed.
     fn with_pipelined_ack(self) -> Self {
         Self { ack_style: AckStyle::Pipelined, ..self }
     }
@@ -314,9 +327,9 @@ pub impl Delivery {
         !self.session.inner().is_unsettled(self.subscription, self.number)
     }
 
-    /// Acknowledges only this message, without waiting for the broker. Inside `pipeline_acks`,
-    /// consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a
-    /// transacted session, or if the message is already settled.
+    /// Acknowledges only this message, without waiting for the broker.
+    ///
+    /// Inside `pipeline_acks`, consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a transacted session, or if the message is already settled.
     ///
     /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once the future
     /// has been polled, dropping it does not cancel the ack.
@@ -329,11 +342,13 @@ pub impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
+
         session.take_turn("acknowledge", Access::Use).await?;
         // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
         if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
             return Box::pin(self.acknowledge_individually()).await;
         }
+
         if session.acknowledge_batched(self.subscription, self.number..self.number + 1) {
             yield_now().await;
         }

@@ -22,6 +22,7 @@ impl FlushTimer {
     ) -> Option<Self> {
         let clock = session.connection.clock().clone();
         let session = Arc::downgrade(session);
+
         let Ok(runtime) = Handle::try_current() else {
             tracing::warn!(
                 "consumer created outside a tokio runtime; ignoring \
@@ -29,6 +30,7 @@ impl FlushTimer {
             );
             return None;
         };
+
         let task = runtime.spawn(async move {
             loop {
                 clock.sleep(interval).await;

@@ -88,7 +88,9 @@ pub fn run_blocking_handler<R>(session: &Session, run: impl FnOnce() -> R) -> R 
 pub(super) struct Handlers {
     id: u64,
     running: AtomicUsize,
-    /// Whether anything has ever waited for `idle`. Notifying takes a lock, which most handler calls can skip.
+    /// Whether any task has ever waited for `idle`.
+    ///
+    /// Notifying `idle` takes a lock, and this flag lets most handler calls skip the notification.
     is_awaited: AtomicBool,
     idle: Notify,
 }
@@ -118,7 +120,7 @@ impl Handlers {
     }
 
     pub(super) async fn wait_until_idle(&self) {
-        // With `SeqCst`, either the last handler sees the flag or this call sees that it has finished.
+        // With `SeqCst`, either the last handler sees the flag, or this call sees that the last handler has finished.
         self.is_awaited.store(true, Ordering::SeqCst);
         loop {
             let idle = self.idle.notified();

@@ -35,18 +35,21 @@ where
                 return;
             }
         }
+
         let Some(listener_lock) = session.upgrade().map(|session| session.listener_lock()) else { return };
         // The listeners of a session run one at a time.
         let _guard = listener_lock.acquire().await;
         let Some(session) = session.upgrade().map(|session| Session::from_inner(&session)) else { return };
+
         // Register the handler before taking a message, so that a concurrent close waits for it.
         run_handler(&session, pipeline_acks(&session, pin!(handle_batch(&session, &receiver, &listener))))
             .await;
     }
 }
 
-/// Passes up to `MESSAGES_PER_YIELD` buffered messages to `listener`. Stops early if another listener on the
-/// same session is waiting to run.
+/// Passes up to `MESSAGES_PER_YIELD` buffered messages to `listener`.
+///
+/// Stops early if another listener on the same session is waiting to run.
 async fn handle_batch<F, R>(session: &Session, receiver: &Receiver, listener: &F)
 where
     F: Fn(Delivery) -> R,
@@ -63,6 +66,7 @@ where
             return;
         }
     }
+
     // Keep a handler that never awaits from starving other tasks.
     yield_now().await;
 }
@@ -79,6 +83,7 @@ where
         Ok(Err(error)) => Some(error.to_string()),
         Err(panic) => Some(format!("the listener panicked: {panic}")),
     };
+
     let (ack_on_success, release_on_failure) = match delivery.session().mode() {
         AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => (true, true),
         AcknowledgeMode::Individual => (false, true),
@@ -100,6 +105,7 @@ where
             }
         }
     };
+
     if let Err(error) = settled {
         tracing::warn!(message_id = delivery.headers().jms_message_id(), error = %crate::text::Escaped(&error), "failed to settle message; it will be redelivered");
     }

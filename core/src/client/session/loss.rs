@@ -1,4 +1,4 @@
-//! Tells whether the broker has taken back a message that the application is still processing.
+//! Detects that the broker has taken back a message that the application is still processing.
 
 use std::future::pending;
 use std::sync::{Arc, Weak};
@@ -6,7 +6,9 @@ use std::sync::{Arc, Weak};
 use super::{Delivery, SessionInner};
 use crate::id::SubscriptionId;
 
-/// Watches a message, or a batch from one consumer. Unlike a [`Delivery`], it does not keep the session open.
+/// Watches whether the broker takes back a message, or any message of a batch from one consumer.
+///
+/// Unlike a [`Delivery`], a watch does not keep the session open.
 #[derive(Clone, Debug)]
 pub struct LossWatch {
     session: Weak<SessionInner>,
@@ -24,7 +26,9 @@ impl LossWatch {
         Self { session: first.session().downgrade(), subscription, first: number, last: last.position().1 }
     }
 
-    /// Returns whether one of the messages is unsettled, and has been revoked or has outlived its connection.
+    /// Returns whether any of the watched messages is lost.
+    ///
+    /// A message is lost if it is still unsettled, and either the broker has revoked it or the connection that delivered it has ended.
     #[must_use]
     pub fn is_lost(&self) -> bool {
         let Some(session) = self.session.upgrade() else { return false };
@@ -36,13 +40,13 @@ impl LossWatch {
         })
     }
 
-    /// Returns whether the connection has failed for good, which a `failover:` connection does only when it gives up.
+    /// Returns whether the connection has failed permanently. A `failover:` connection fails permanently only when it gives up reconnecting.
     #[must_use]
     pub fn is_disconnected(&self) -> bool {
         self.session.upgrade().is_some_and(|session| session.connection().sink().failure().is_some())
     }
 
-    /// Waits until `condition` holds, which must depend only on the other methods of this type. Cancel safe.
+    /// Waits until `condition` returns `true`. The condition must depend only on the other methods of this type. This method is cancel safe.
     pub async fn wait_until(&self, condition: impl Fn(&Self) -> bool) {
         let sink = self.session.upgrade().map(|session| Arc::clone(session.connection().sink()));
         let Some(sink) = sink else { return pending().await };

@@ -104,8 +104,9 @@ pub(super) struct SessionInner {
     state: Mutex<SessionState>,
 }
 
-/// A session moves from `OPEN` to `CLOSING` to `CLOSED`. In `CLOSING`, no new messages are delivered, but
-/// running handlers can still settle their messages.
+/// A session moves from `OPEN` to `CLOSING` to `CLOSED`.
+///
+/// In `CLOSING`, no new messages are delivered, but running handlers can still settle their messages.
 const OPEN: u8 = 0;
 const CLOSING: u8 = 1;
 const CLOSED: u8 = 2;
@@ -188,7 +189,9 @@ impl Session {
         Connection::from_inner(&self.inner.connection)
     }
 
-    /// Creates a producer. If `destination` is `None`, each send must specify one. Cancel safe.
+    /// Creates a producer for `destination`.
+    ///
+    /// If `destination` is `None`, the producer is *anonymous*, and each send must specify a destination. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is closed.
@@ -200,7 +203,9 @@ impl Session {
         Ok(producer)
     }
 
-    /// Sends a message through the session's built-in anonymous producer, like [`Producer::send`].
+    /// Sends a message to `destination`, without the need to create a producer.
+    ///
+    /// The send uses the session's built-in anonymous producer, and behaves like [`Producer::send`].
     ///
     /// # Errors
     /// See [`Producer::send`].
@@ -238,9 +243,9 @@ impl Session {
         .await
     }
 
-    /// Redelivers all unacknowledged messages after the redelivery delay (JMS `Session.recover`). Batched
-    /// acks are flushed first. If a listener calls this method, the message that the listener is handling is
-    /// redelivered too.
+    /// Redelivers all unacknowledged messages after the redelivery delay (JMS `Session.recover`).
+    ///
+    /// Batched acks are flushed first. If a listener calls this method, the message that the listener is handling is redelivered too.
     ///
     /// Once the future has been polled, dropping it does not cancel the recovery.
     ///
@@ -254,6 +259,7 @@ impl Session {
                 reason: "the session is transacted; roll back instead".to_owned(),
             });
         }
+
         self.inner.take_turn("recover", Access::Undo).await?;
         let mut receipts = self.inner.flush_acks();
         let cause = Cause::failure("the session was recovered");
@@ -261,8 +267,9 @@ impl Session {
         confirm_all(receipts).await
     }
 
-    /// Returns all unsettled messages to the broker for immediate redelivery. Their current delivery attempts
-    /// do not count towards the redelivery limit. A transacted session also discards its uncommitted sends.
+    /// Returns all unsettled messages to the broker for immediate redelivery.
+    ///
+    /// Their current delivery attempts do not count towards the redelivery limit. A transacted session also discards its uncommitted sends.
     ///
     /// Once the future has been polled, dropping it does not cancel the operation.
     ///
@@ -288,12 +295,14 @@ impl Session {
     pub async fn commit(&self) -> Result<(), JmsError> {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
-        // If a held send is rejected, the transaction is rollback-only and the commit reports that.
+
+        // Taking the turn submits the sends that the session's owner has held back. If the broker rejects such a send, the transaction becomes rollback-only, and the commit below reports the failure.
         if let Err(error) = self.inner.take_turn("commit", Access::Use).await
             && self.inner.state.lock().rollback_only.is_none()
         {
             return Err(error);
         }
+
         if !self.inner.state.lock().delayed.is_empty() {
             return Box::pin(self.inner.commit_with_delayed()).await;
         }
@@ -301,6 +310,7 @@ impl Session {
     }
 
     /// Rolls back the transaction: discards its sends and releases its received messages for redelivery.
+    ///
     /// Dropping the future after its first poll does not cancel the rollback.
     ///
     /// # Errors
@@ -312,8 +322,9 @@ impl Session {
         self.inner.rollback(cause).await
     }
 
-    /// Waits for running handlers, then closes the session and its producers and consumers. Rolls back any
-    /// open transaction. Does nothing if already closed.
+    /// Waits for running handlers, then closes the session and its producers and consumers.
+    ///
+    /// Rolls back any open transaction. Does nothing if already closed.
     ///
     /// If one of the session's handlers calls this method, the call returns immediately and the session
     /// closes after the handler returns.
@@ -337,7 +348,7 @@ pub impl Session {
     /// Moves `message`, which has waited in a data source, to its dead-letter queue. See [`Command::DeadLetter`].
     ///
     /// # Errors
-    /// Fails if the broker refuses the letter.
+    /// Fails if the broker refuses the dead letter.
     async fn dead_letter(
         &self,
         subscribed: Destination,
@@ -372,9 +383,9 @@ pub impl Session {
         self.inner.send(None, destination, message.into(), options)
     }
 
-    /// Returns the number of times that this session has requested redelivery, including rollbacks. A
-    /// listener container uses this number to detect that a handler has already requested redelivery of the
-    /// current message.
+    /// Returns the number of times that this session has requested redelivery, including rollbacks.
+    ///
+    /// A listener container uses this number to detect that a handler has already requested redelivery of the current message.
     fn redelivery_requests(&self) -> u64 {
         self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
@@ -428,8 +439,9 @@ impl SessionInner {
         }
     }
 
-    /// Returns an error if the session is closed. Unlike `check_open`, this succeeds while the session is
-    /// closing, so that running handlers can still send and acknowledge.
+    /// Returns an error if the session is closed.
+    ///
+    /// Unlike `check_open`, this succeeds while the session is closing, so that running handlers can still send and acknowledge.
     #[inline]
     pub(super) fn check_usable(&self, operation: &'static str) -> Result<(), JmsError> {
         if self.phase.load(Ordering::Acquire) == CLOSED {
@@ -454,10 +466,10 @@ impl SessionInner {
 /// What an operation does with the session of the running handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It only has to follow the outputs of the earlier messages, as a send on another session does.
+    /// The operation only has to come after the outputs of the earlier messages. An example is a send on another session.
     Follow,
-    /// It sends, settles or commits through the session, after the handler's held sends.
+    /// The operation sends, settles or commits through the session. It comes after the handler's sends that the session's owner has held back.
     Use,
-    /// It rolls back or releases, and so discards the held sends.
+    /// The operation rolls back or releases a message. It therefore discards the sends that the session's owner has held back.
     Undo,
 }

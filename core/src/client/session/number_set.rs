@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// An ordered set that stores its latest run of consecutive numbers as a range. A consumer that settles its
-/// deliveries in order never needs the tree.
+/// An ordered set that stores its latest run of consecutive numbers as a range.
+///
+/// Earlier numbers are stored in a B-tree, which stays empty if a consumer settles its deliveries in order.
 #[derive(Debug, Default)]
 pub(super) struct NumberSet {
     /// The numbers below `run.start`.
@@ -73,7 +74,7 @@ impl NumberSet {
         self.remove_out_of_sequence(number)
     }
 
-    /// Removes and returns the lowest number in `range`, whose length does not matter.
+    /// Removes and returns the lowest number in `range`. The cost does not depend on the length of the range.
     #[inline]
     pub(super) fn pop_first_in(&mut self, range: Range<u64>) -> Option<u64> {
         let earlier = if self.earlier.is_empty() { None } else { self.earlier.range(range.clone()).next() };

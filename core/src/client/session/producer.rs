@@ -63,11 +63,11 @@ pub struct SendOptions {
     /// Minimum time between the send and the delivery (JMS delivery delay). The time to live includes the
     /// delay. Default: zero.
     pub delivery_delay: Option<Duration>,
-    /// Maximum time that the send may block while the broker is at its memory limit. Default:
-    /// `jms.sendTimeout`.
+    /// Maximum time that the send may block while the broker is at its memory limit. Default: the connection URL's `jms.sendTimeout` option.
     pub timeout: Option<Duration>,
     /// Whether a non-persistent send outside a transaction waits until the broker has accepted the message.
-    /// Default: `jms.alwaysSyncSend`.
+    ///
+    /// Default: the connection URL's `jms.alwaysSyncSend` option.
     pub synchronous: Option<bool>,
 }
 
@@ -123,8 +123,9 @@ impl Producer {
         self.destination.as_ref()
     }
 
-    /// Sends a copy of `message` to the producer's destination and returns the assigned message id. A
-    /// persistent send outside a transaction waits until the broker has stored the message.
+    /// Sends a copy of `message` to the producer's destination and returns the assigned message id.
+    ///
+    /// A persistent send outside a transaction waits until the broker has stored the message.
     ///
     /// A non-persistent send may return before a remote broker has accepted the message. If the broker later
     /// rejects the message, the [exception listener](crate::ConnectionFactory::set_exception_listener)
@@ -138,8 +139,7 @@ impl Producer {
     ///
     /// If the future is dropped after its first poll, the message may or may not be sent.
     ///
-    /// A failed or cancelled send marks the current transaction as rollback-only. However, a send to a
-    /// deleted temporary destination fails without affecting the transaction.
+    /// A failed or cancelled send marks the current transaction as rollback-only, which means that it can no longer commit. However, a send to a deleted temporary destination fails without affecting the transaction.
     ///
     /// # Errors
     /// Fails if the producer is closed or has no destination, or if the broker rejects the message. Also
@@ -148,8 +148,9 @@ impl Producer {
         self.send_with(None, message, &SendOptions::default()).await
     }
 
-    /// Sends a message with per-send `options`, which override the producer's defaults. `destination` is
-    /// required if the producer was created without a destination.
+    /// Sends a message with per-send `options`, which override the producer's defaults.
+    ///
+    /// `destination` is required if the producer was created without a destination.
     ///
     /// # Errors
     /// See [`Producer::send`]. Also fails if the producer is bound to a different destination.
@@ -163,6 +164,7 @@ impl Producer {
             return Err(JmsError::closed("send", "producer"));
         }
         self.session.inner().check_usable("send")?;
+
         let destination = match (&self.destination, destination) {
             (Some(bound), Some(requested)) if bound != requested => {
                 return Err(JmsError::IllegalState {
@@ -181,6 +183,7 @@ impl Producer {
                 }));
             }
         };
+
         self.session
             .inner()
             .send(Some(&self.identity), destination, Arc::new(message.clone()), &options.or(&self.options))
@@ -248,6 +251,7 @@ pub fn set_send_headers(
         (None, now)
     };
     identity::renew_if_forwarded(message, destination);
+
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
@@ -258,6 +262,7 @@ pub fn set_send_headers(
     let time_to_live = options.time_to_live.filter(|time_to_live| !time_to_live.is_zero());
     headers.expiration = time_to_live.map(|time_to_live| now.saturating_add(time_to_live));
     headers.delivery_count = 0;
+
     // A resent dead letter is a new message and must not inherit the old delivery count.
     if message.properties().get(DELIVERY_COUNT).is_some() {
         message.properties_mut_unchecked().remove(DELIVERY_COUNT);

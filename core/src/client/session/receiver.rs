@@ -55,7 +55,7 @@ impl Receiver {
         self.pull.is_some()
     }
 
-    /// Receives a message. If `accepts` refuses the next one, the wait ends and that message stays in the buffer.
+    /// Receives a message. If `accepts` refuses the next message, the wait ends and the message stays in the buffer.
     pub(super) async fn next(
         &self,
         session: &Arc<SessionInner>,
@@ -66,20 +66,23 @@ impl Receiver {
         let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
         let clock = session.connection().clock();
         let is_unstarted = !session.connection().sink().is_started();
+
         // The timers are rarely needed, so they are boxed and created only when they are polled.
         let warning = async { Box::pin(warn_while_unstarted(Arc::downgrade(session))).await };
         tokio::pin!(warning);
+
         loop {
-            // Create the future before checking the buffer, so that it sees `wake_all`. It need not be enabled:
-            // `notify_one` leaves a permit, and the receiver that uses the permit wakes the next in `Buffer::pop`.
+            // Create the future before checking the buffer, so that it cannot miss a `wake_all`. The future does not need to be enabled, because `notify_one` leaves a permit. The receiver that uses the permit wakes the next receiver in `Buffer::pop`.
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
+
             if let Some(delivery) = self.try_next(session, auto_ack, accepts)?.delivery {
                 return Ok(Some(delivery));
             }
             if accepts.is_some_and(|accepts| self.buffer.next_is_refused_by(accepts)) {
                 return Ok(None);
             }
+
             let deadline = match wait {
                 Wait::Forever => None,
                 Wait::Until(deadline) if clock.steady() < deadline => Some(deadline),
@@ -92,6 +95,7 @@ impl Receiver {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 biased;
                 () = changed => {}
@@ -99,9 +103,11 @@ impl Receiver {
                 _ = &mut warning, if is_unstarted => {}
             }
         }
+
         if !session.connection().sink().is_started() {
             return Ok(None);
         }
+
         loop {
             self.fetch(session).await?;
             let next = self.try_next(session, auto_ack, accepts)?;
@@ -122,6 +128,7 @@ impl Receiver {
             // The drain fails if the consumer was closed concurrently. Report the close instead.
             return Err(self.buffer.close_reason().unwrap_or(CloseReason::Failed(error)));
         }
+
         if let (Some(pull), Some(grants)) = (self.pull.as_deref(), grants) {
             pull.lock().on_drained(grants, self.buffer.len());
         }
@@ -139,10 +146,12 @@ impl Receiver {
         if !session.connection().sink().is_started() {
             return Ok(Next { delivery: None, has_skipped: false });
         }
+
         let (dispatch, skipped) = session.deliver_next(self.subscription, &self.buffer, auto_ack, accepts)?;
         if let Some(pull) = &self.pull {
             pull.lock().on_taken(skipped + usize::from(dispatch.is_some()));
         }
+
         let delivery = dispatch.map(|dispatch| Delivery::new(Session::from_inner(session), dispatch));
         Ok(Next { delivery, has_skipped: skipped > 0 })
     }
@@ -157,7 +166,7 @@ impl Receiver {
         }
     }
 
-    /// Like [`Self::wait_for_message`], but a pull consumer asks the broker for one.
+    /// Like [`Self::wait_for_message`], but a pull consumer also asks the broker for a message.
     pub(super) async fn request_message(&self, session: &Arc<SessionInner>) -> Result<(), CloseReason> {
         let _pull = self.pull.as_deref().map(|pull| PullGuard::begin(session, self.subscription, pull));
         self.wait_for_message(&Arc::downgrade(session)).await
@@ -167,10 +176,12 @@ impl Receiver {
     pub(super) async fn wait_for_message(&self, session: &Weak<SessionInner>) -> Result<(), CloseReason> {
         let warning = warn_while_unstarted(session.clone());
         tokio::pin!(warning);
+
         loop {
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
+
             let Some(is_started) = session.upgrade().map(|session| session.connection().sink().is_started())
             else {
                 return Err(CloseReason::Closed);
@@ -185,6 +196,7 @@ impl Receiver {
                     }
                 }
             }
+
             tokio::select! {
                 () = changed => {}
                 _ = &mut warning => {}
@@ -193,9 +205,9 @@ impl Receiver {
     }
 }
 
-/// Logs a warning if the connection has still not been started after
-/// `jms.warnAboutUnstartedConnectionTimeout`. The future never completes, so that it can run alongside a
-/// receive in `select!`.
+/// Logs a warning if the connection has still not been started after `jms.warnAboutUnstartedConnectionTimeout`.
+///
+/// The future never completes, so that it can run alongside a receive in `select!`.
 async fn warn_while_unstarted(session: Weak<SessionInner>) -> Infallible {
     let unstarted = |session: &Arc<SessionInner>| !session.connection().sink().is_started();
     let delay =
@@ -214,12 +226,13 @@ async fn warn_while_unstarted(session: Weak<SessionInner>) -> Infallible {
 struct PullState {
     /// Number of pending receive calls.
     waiting: usize,
-    /// Estimate of the broker's remaining credit: credit granted minus messages consumed. It must never be an
-    /// overestimate, because the client would then grant no new credit and `receive` could wait forever.
+    /// Estimate of the broker's remaining credit: credit granted minus messages consumed.
+    ///
+    /// It must never be an overestimate, because the client would then grant no new credit and `receive` could wait forever.
     granted: usize,
-    /// Whether `granted` may be lower than the broker's actual credit. This can happen if the client grants
-    /// credit while a drain is in progress: a message dispatched before that grant may be wrongly deducted
-    /// from it.
+    /// Whether `granted` may be lower than the broker's actual credit.
+    ///
+    /// This can happen if the client grants credit while a drain is in progress: a message dispatched before that grant may be wrongly deducted from it.
     is_uncertain: bool,
     /// Number of `GrantCredit` commands submitted so far.
     grants: u64,
@@ -240,16 +253,17 @@ impl PullState {
     }
 
     /// Resets the credit estimate to `buffered`, the number of buffered messages, after a drain completes.
-    /// `grants` is the value that `self.grants` had when the drain was requested. If the two differ, credit
-    /// was granted during the drain and the estimate is uncertain.
+    ///
+    /// `grants` is the value that `self.grants` had when the drain was requested. If the two differ, credit was granted during the drain and the estimate is uncertain.
     fn on_drained(&mut self, grants: u64, buffered: usize) {
         self.granted = buffered;
         self.is_uncertain = self.grants != grants;
     }
 }
 
-/// RAII guard for a pending `receive` on a pull consumer. Dropping the guard revokes the credit granted for
-/// that call. If the broker has already dispatched a message, the message is buffered for the next `receive`.
+/// RAII guard for a pending `receive` on a pull consumer.
+///
+/// Dropping the guard revokes the credit granted for that call. If the broker has already dispatched a message, the message is buffered for the next `receive`.
 struct PullGuard<'a> {
     session: &'a SessionInner,
     subscription: SubscriptionId,

@@ -1,4 +1,10 @@
 //! The send path shared by all producers of a session.
+//!
+//! A send usually takes three steps:
+//!
+//! 1. In a listener, the send waits for its turn, so that it cannot overtake the sends of earlier messages. The listener container may instead *hold* a transacted send and submit it later.
+//! 2. The session sets the message's id and headers, and submits a `Command::Send` to the provider.
+//! 3. The send waits for the provider's receipt. An *asynchronous* send gets its receipt before the broker has accepted the message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +26,13 @@ use crate::provider::{
 };
 use crate::schedule::needs_scheduler;
 
-/// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
-/// producer up to this limit. Sends to any additional destinations are synchronous.
+/// The maximum number of producers that a session opens for asynchronous sends.
+///
+/// Each destination gets its own producer up to this limit. Sends to any additional destinations are synchronous.
 const MAX_ASYNC_PRODUCERS: usize = 256;
-/// The maximum number of asynchronous producers per session that get a full-size producer window. Further
-/// producers get a smaller window, so that all blocked sends fit in the broker's per-connection buffer.
+/// The maximum number of asynchronous producers per session that get a full-size producer window.
+///
+/// Further producers get a smaller window, so that all blocked sends fit in the broker's per-connection buffer.
 const MAX_FULL_WINDOWS: usize = 16;
 const REDUCED_WINDOW_DIVISOR: usize = 16;
 
@@ -42,17 +50,19 @@ impl SessionInner {
     ) -> (Arc<ProducerIdentity>, Receipt) {
         let producer = ProducerId(self.connection.next_number());
         let name: Arc<str> = format!("{}:{}:{producer}", self.connection.id(), self.id).into();
+
         let receipt = self.connection.submit(Command::OpenProducer {
             producer,
             session: self.id,
             identity: Arc::clone(&name),
             destination: destination.cloned(),
         });
+
         (Arc::new(ProducerIdentity::new(producer, name)), receipt)
     }
 
     pub(super) fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
-        // The receipt can be ignored: if opening the producer fails, so does the send.
+        // The receipt can be ignored. If the producer cannot be opened, the send fails too and reports the error.
         Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
     }
 
@@ -71,11 +81,13 @@ impl SessionInner {
         if let Some(producer) = producers.get(destination) {
             return Some(producer.clone());
         }
+
         let window_bytes = match producers.len() {
             0..MAX_FULL_WINDOWS => full_window_bytes,
             MAX_FULL_WINDOWS..MAX_ASYNC_PRODUCERS => full_window_bytes / REDUCED_WINDOW_DIVISOR,
             _ => return None,
         };
+
         let producer = AsyncProducer { identity: self.open_producer(None).0, window_bytes };
         producers.insert(destination.clone(), producer.clone());
         Some(producer)
@@ -99,6 +111,7 @@ impl SessionInner {
             // A received message must not be acknowledged before the broker has accepted the resulting sends.
             && state.unsettled.is_empty()
             && !is_in_handler();
+
         is_eligible.then(|| factory.producer_window_bytes())
     }
 
@@ -114,19 +127,22 @@ impl SessionInner {
         if let Some(owner) = self.owner()
             && !is_handling_rejection()
         {
-            // The application can close its own producer before a held send is submitted.
+            // Only a send through an internal producer can be held. The application could close its own producer before the held send is submitted.
             if producer.is_none()
                 && let Some(id) = self.try_hold(&*owner, destination, &mut message, options)
             {
                 consume_budget().await;
                 return Ok(id);
             }
+
             self.take_turn("send", Access::Use).await?;
         } else if is_in_handler() {
             Session::wait_for_earlier_messages().await?;
         }
+
         let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
         let _pending = PendingSend::begin();
+
         match completion {
             Completion::Plain => _ = receipt.await?,
             Completion::OpensWindow(producer, bytes) => {
@@ -138,6 +154,7 @@ impl SessionInner {
                 let outcome = receipt.await;
                 // Cancellation at this point also marks the transaction rollback-only.
                 consume_budget().await;
+
                 match &outcome {
                     // A deleted temporary destination has no consumers, so the transaction may still commit.
                     Err(ProviderError::InvalidDestination { .. }) if destination.is_temporary() => {}
@@ -145,10 +162,12 @@ impl SessionInner {
                     Ok(_) => {}
                 }
                 guard.disarm();
+
                 outcome?;
                 return Ok(id);
             }
         }
+
         // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
         consume_budget().await;
         Ok(id)
@@ -175,8 +194,9 @@ impl SessionInner {
         SendGuard { session: self, destination, transaction: Some(transaction) }
     }
 
-    /// Assigns the message's sequence number and submits the send command. Both steps run under one lock, so
-    /// that a producer's messages reach the provider in sequence order.
+    /// Assigns the message's sequence number and submits the send command.
+    ///
+    /// Both steps run under one lock, so that a producer's messages reach the provider in sequence order.
     fn submit_send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
@@ -185,13 +205,15 @@ impl SessionInner {
         options: &SendOptions,
     ) -> Result<(MessageId, Receipt, Completion), JmsError> {
         let state = &mut *self.state.lock();
-        // Check under the lock: a transaction begun after the close would never be completed.
+
+        // Check while holding the lock. If the session closed first, this send could begin a transaction that would never be completed.
         self.check_usable("send")?;
         if state.xa_branches.is_some() && state.transaction.is_none() {
             let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
             return Err(JmsError::IllegalState { operation: "send", reason });
         }
         self.check_composite(destination)?;
+
         let window_size = self.window_size(state, destination, options);
         let (identity, window_size) = match producer {
             Some(producer) => (Arc::clone(producer), window_size),
@@ -200,6 +222,7 @@ impl SessionInner {
                 None => (self.anonymous_producer(state), None),
             },
         };
+
         let producer = identity.id();
         let id = identity.next_message_id();
         set_send_headers(
@@ -209,8 +232,9 @@ impl SessionInner {
             options,
             self.connection.clock().now(),
         );
+
         if self.owner.get().is_some() && is_handling_rejection() {
-            // The rejected message's transaction has been rolled back, and the open one belongs to another handler.
+            // This send comes from code that handles the rejection of an earlier message. That message's transaction has been rolled back, and the open transaction belongs to another handler. A transacted send is therefore discarded.
             if self.mode == AcknowledgeMode::Transacted {
                 return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
             }
@@ -219,9 +243,11 @@ impl SessionInner {
             captured.push(message);
             return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
         }
+
         if state.anonymous_producer.as_ref().is_some_and(|anonymous| anonymous.id() == producer) {
             state.last_sequence = id.sequence;
         }
+
         let transaction =
             if self.mode == AcknowledgeMode::Transacted { Some(self.transaction(state)) } else { None };
         let mut timeout = self.timeout_of(options);
@@ -236,9 +262,11 @@ impl SessionInner {
                 None => Completion::Plain,
             },
         };
+
         if !self.connection.supports(Capability::Scheduling) && needs_scheduler(&message) {
             return Ok((id, self.send_delayed(state, message), completion));
         }
+
         let send = SendMessage { producer, message, transaction, timeout };
         Ok((id, self.connection.submit(Command::Send(send)), completion))
     }
@@ -246,10 +274,12 @@ impl SessionInner {
 
 /// The action to take when the provider reports the result of a send.
 enum Completion {
+    /// Only returns the result to the caller.
     Plain,
     /// Refills the producer's flow control window to the given number of bytes once the broker has accepted
     /// the send.
     OpensWindow(Arc<ProducerIdentity>, usize),
+    /// Marks the given transaction as rollback-only if the send has failed.
     Transacted(TransactionId),
 }
 

@@ -35,9 +35,9 @@ pub(super) struct DeliveryTracker {
     pub(super) unsettled: NumberSet,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
-    /// Running total of the bytes passed to the application. When the total reaches `PREFETCH_REPORT_BYTES`,
-    /// a `MarkDelivered` command is due and the total is reset. Acknowledging the latest delivery also resets
-    /// the total.
+    /// Running total of the bytes passed to the application.
+    ///
+    /// When the total reaches `PREFETCH_REPORT_BYTES`, a `MarkDelivered` command is due and the total is reset. Acknowledging the latest delivery also resets the total.
     unreported_bytes: u64,
     /// The delivery numbers of the messages whose acks are batched and have not been sent to the broker yet.
     pub(super) batched: NumberSet,
@@ -46,9 +46,11 @@ pub(super) struct DeliveryTracker {
     pub(super) has_redelivered: bool,
     /// See [`OwnedSession::set_has_earlier`](super::OwnedSession::set_has_earlier).
     pub(super) has_earlier: bool,
-    /// The time from which an ack flushes the batch, if the batch has a timeout.
+    /// The deadline of the ack batch, if the batch has a timeout. An ack at or after this time flushes the batch.
     pub(super) flush_by: Option<Instant>,
-    /// The time of the latest ack, if its listener has not suspended since. The next receive needs no other reading.
+    /// The time of the latest ack, if the listener has not suspended since then.
+    ///
+    /// The next receive reuses this time instead of reading the clock again.
     pub(super) acked_at: Option<Instant>,
     /// The timer that flushes batched acks, if `jms.optimizedAckScheduledAckInterval` applies.
     pub(super) timer: Option<FlushTimer>,
@@ -57,7 +59,7 @@ pub(super) struct DeliveryTracker {
     pub(super) adaptive_prefetch: Option<AdaptivePrefetch>,
 }
 
-/// What a consumer's policy means at one prefetch size.
+/// The limits that result from a consumer's ack policy at a particular prefetch size.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     prefetch: u32,
@@ -103,7 +105,7 @@ impl DeliveryTracker {
         &self.limits.batching
     }
 
-    /// Follows a change of the prefetch size, which the provider can make at any time.
+    /// Recomputes the limits if the prefetch size has changed. The provider can change the size at any time.
     #[inline]
     pub(super) fn update_limits(&mut self) {
         let prefetch = self.buffer.prefetch();
@@ -127,9 +129,9 @@ impl DeliveryTracker {
         self.buffer.len() == 0
     }
 
-    /// Records that delivery `number` was acknowledged. An ack tells the provider that the application has
-    /// also received all earlier messages. Acknowledging the latest delivery therefore resets the counters
-    /// that trigger the next `MarkDelivered` command.
+    /// Records that delivery `number` was acknowledged.
+    ///
+    /// An ack tells the provider that the application has also received all earlier messages. Acknowledging the latest delivery therefore resets the counters that trigger the next `MarkDelivered` command.
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
             self.unreported = 0;
@@ -148,14 +150,16 @@ impl DeliveryTracker {
         self.buffer.close(CloseReason::Closed);
     }
 
-    /// Records that a message was passed to the application. Returns `true` if the caller must send
-    /// `MarkDelivered` now, to persist the delivery count or extend the prefetch window.
+    /// Records that a message was passed to the application.
+    ///
+    /// Returns `true` if the caller must send `MarkDelivered` now, to persist the delivery count or extend the prefetch window.
     fn record_delivery(&mut self, dispatch: &Dispatch, bytes: usize) -> bool {
         self.last_delivered = dispatch.number;
         self.unreported += 1;
         self.unreported_bytes += bytes as u64;
         let is_redelivered = dispatch.delivery_count > 1;
         self.has_redelivered |= is_redelivered;
+
         let is_due = is_redelivered
             || self.is_report_due()
             || (self.unreported_bytes >= PREFETCH_REPORT_BYTES && !self.has_earlier);
@@ -172,8 +176,9 @@ impl DeliveryTracker {
 }
 
 impl SessionInner {
-    /// Takes the next unexpired delivery from the buffer, acknowledging it if `auto_ack` is set. Also returns
-    /// the number of expired and revoked messages skipped.
+    /// Takes the next unexpired delivery from the buffer, acknowledging it if `auto_ack` is set.
+    ///
+    /// Also returns the number of expired and revoked messages skipped.
     pub(super) fn deliver_next(
         &self,
         subscription: SubscriptionId,
@@ -190,6 +195,7 @@ impl SessionInner {
         if !self.is_open() {
             return Err(CloseReason::Closed);
         }
+
         self.replenish_credit(subscription, tracker);
         let mut skipped = 0;
         let dispatch = loop {
@@ -202,6 +208,7 @@ impl SessionInner {
                 self.adapt_prefetch(subscription, tracker, None);
                 return Ok((None, skipped));
             };
+
             let expiration = dispatch.message.headers().expiration;
             let kind = if buffer.is_revoked(dispatch.number) {
                 AckKind::Unmatched
@@ -210,36 +217,42 @@ impl SessionInner {
             } else {
                 break dispatch;
             };
+
             skipped += 1;
             self.flush_batch(subscription, tracker);
             drop(self.acknowledge(subscription, dispatch.number, dispatch.number, kind, None));
         };
+
         let bytes = dispatch.message.size();
         self.adapt_prefetch(subscription, tracker, Some(bytes));
         let number = dispatch.number;
         let is_redelivered = dispatch.delivery_count > 1;
         if is_redelivered {
-            // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
+            // Flush first, because `MarkDelivered` is cumulative. Otherwise, a crash would also count as a failed attempt for the messages whose acks are batched.
             self.flush_batch(subscription, tracker);
         }
+
         if auto_ack && !tracker.is_lazy() {
             // The broker may delay writing a one-way ack, so this ack requests a response.
             tracker.last_delivered = number;
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
             return Ok((Some(dispatch), skipped));
         }
+
         let is_due = tracker.record_delivery(&dispatch, bytes);
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
             // A batch of large messages could otherwise hold all of the broker's memory.
             tracker.unreported_bytes = 0;
             self.flush_batch(subscription, tracker);
         }
+
         if auto_ack {
             tracker.batched.insert(number);
         } else {
             tracker.unsettled.insert(number);
             unsettled.insert(subscription.0);
         }
+
         let flushed = auto_ack && self.flush_if_due(subscription, tracker);
         if is_due && !flushed {
             let mark = Command::MarkDelivered { subscription, number };
@@ -249,11 +262,13 @@ impl SessionInner {
                 self.connection.submit_oneway(mark);
             }
         }
+
         Ok((Some(dispatch), skipped))
     }
 
-    /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered message. The
-    /// receipt completes when the provider has recorded the delivery attempt.
+    /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered message.
+    ///
+    /// The receipt completes when the provider has recorded the delivery attempt.
     pub(in crate::client) fn take_attempt(&self, subscription: SubscriptionId) -> Option<Receipt> {
         self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
     }
@@ -272,9 +287,9 @@ impl SessionInner {
         }
     }
 
-    /// Frees space in the prefetch window so that the provider can keep dispatching. Sends `MarkDelivered` if
-    /// the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch
-    /// if it is full.
+    /// Frees space in the prefetch window so that the provider can keep dispatching.
+    ///
+    /// Sends `MarkDelivered` if the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch if it is full.
     #[inline]
     pub(super) fn replenish_credit(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         tracker.update_limits();
@@ -295,9 +310,9 @@ impl SessionInner {
             .is_some_and(|tracker| tracker.unsettled.contains(number))
     }
 
-    /// Clears the prefetch buffer. Call this before releasing messages for redelivery, because a release also
-    /// makes the provider requeue all prefetched messages. `last` is the highest delivery number being
-    /// released.
+    /// Clears the prefetch buffer.
+    ///
+    /// Call this before releasing messages for redelivery, because a release also makes the provider requeue all prefetched messages. `last` is the highest delivery number being released.
     pub(super) fn recall(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, last: u64) {
         tracker.buffer.recall();
         if let Some(adaptive) = &mut tracker.adaptive_prefetch {
@@ -344,13 +359,15 @@ impl SessionInner {
         if !tracker.unsettled.contains(number) {
             return None;
         }
-        // The delivery must still count as unsettled, or a range of batched acks could cover it.
+
+        // Flush while the delivery still counts as unsettled. Otherwise, a range of batched acks could cover it.
         self.flush_batch(subscription, tracker);
         tracker.unsettled.remove(number);
         tracker.has_redelivered &= !tracker.unsettled.is_empty();
         if matches!(kind, AckKind::Redelivered { .. }) {
             self.recall(subscription, tracker, number);
         }
+
         let receipt = self.acknowledge(subscription, number, number, kind, None);
         remove_if_settled(state, subscription);
         Some(receipt)
@@ -384,6 +401,7 @@ impl SessionInner {
     ) -> (Vec<Receipt>, Vec<(SubscriptionId, u64, u64)>) {
         let mut receipts = Vec::new();
         let mut ranges = Vec::new();
+
         for subscription in subscriptions {
             let Some(tracker) = state.subscriptions.get_mut(&subscription) else { continue };
             receipts.extend(self.flush_with_receipts(subscription, tracker));
@@ -403,12 +421,14 @@ impl SessionInner {
                 ));
                 ranges.push((subscription, first, last));
             }
+
             // Keep the tracker during a commit. If the commit fails, the tracker is needed to discard the
             // prefetched messages.
             if transaction.is_none() {
                 remove_if_settled(state, subscription);
             }
         }
+
         (receipts, ranges)
     }
 
@@ -435,25 +455,30 @@ impl SessionInner {
     ) -> Receipt {
         tracker.buffer.override_prefetch(prefetch);
         tracker.update_limits();
+
         // Flush first, because messages with batched acks might fill a reduced prefetch window.
         self.flush_batch(subscription, tracker);
         self.replenish_credit(subscription, tracker);
+
         let extension = tracker.policy.extension(prefetch);
         self.connection.submit(Command::SetPrefetch { subscription, prefetch, extension })
     }
 
-    /// Closes a consumer. Messages that the application has already received from the consumer can still be
-    /// settled through the session. Returns `None` if the consumer is already closed.
+    /// Closes a consumer.
+    ///
+    /// Messages that the application has already received from the consumer can still be settled through the session. Returns `None` if the consumer is already closed.
     pub(in crate::client) fn close_subscription(&self, subscription: SubscriptionId) -> Option<Receipt> {
         let mut state = self.state.lock();
         let tracker = state.subscriptions.get_mut(&subscription)?;
         if !std::mem::take(&mut tracker.is_open) {
             return None;
         }
+
         tracker.timer = None;
         self.flush_batch(subscription, tracker);
         tracker.buffer.close(CloseReason::Closed);
         self.connection.sink().remove(subscription);
+
         let last_delivered = tracker.last_delivered;
         let receipt = self.connection.submit(Command::CloseSubscription { subscription, last_delivered });
         remove_if_settled(&mut state, subscription);
@@ -461,8 +486,9 @@ impl SessionInner {
     }
 }
 
-/// Removes a subscription from `state.unsettled` if all its deliveries are settled. If its consumer is also
-/// closed, removes its tracker too.
+/// Removes a subscription from `state.unsettled` if all its deliveries are settled.
+///
+/// If its consumer is also closed, removes its tracker too.
 pub(super) fn remove_if_settled(state: &mut SessionState, subscription: SubscriptionId) {
     let Some(tracker) = state.subscriptions.get(&subscription) else { return };
     if tracker.unsettled.is_empty() {

@@ -76,8 +76,9 @@ impl Session {
         self.open_consumer(OPERATION, topic, SubscriptionKind::SharedDurable(name.into()), options).await
     }
 
-    /// Deletes the shared durable subscription `name` and discards its pending messages. Dropping the future
-    /// after its first poll does not cancel the deletion.
+    /// Deletes the shared durable subscription `name` and discards its pending messages.
+    ///
+    /// Dropping the future after its first poll does not cancel the deletion.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Session::unsubscribe`], except that no client id is needed.

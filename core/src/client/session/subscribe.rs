@@ -48,21 +48,24 @@ const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 #[non_exhaustive]
 pub struct ConsumerOptions {
     /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
+    ///
     /// `None` selects the default described at [`Session::create_consumer`].
     pub prefetch: Option<u32>,
-    /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
-    /// messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's
-    /// `jms.prefetchPolicy.*` option, if set, caps the size. Ignored if `prefetch` or a destination option
-    /// sets a fixed size. On RabbitMQ, the default cap is 250, and an exclusive consumer's size is fixed at the
-    /// cap. Default: `false`.
+    /// Whether the consumer adjusts its prefetch size automatically. Default: `false`.
+    ///
+    /// The consumer aims to buffer as many messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's `jms.prefetchPolicy.*` option, if set, caps the size. This field is ignored if `prefetch` or a destination option sets a fixed size.
+    ///
+    /// On RabbitMQ, the default cap is 250, and the prefetch size of an exclusive consumer is fixed at the cap.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,
-    /// The JMS message selector, or `None` to receive all messages.
+    /// A filter on the headers and properties of messages (a JMS message selector), or `None` to receive all messages.
     pub selector: Option<Selector>,
     /// Overrides for the redelivery policy. They take precedence over the options of the connection URL.
     pub redelivery: Option<RedeliveryOverrides>,
-    /// The Kafka consumer group or the NATS consumer, and where a new one starts. Default: as the URL says.
+    /// The Kafka consumer group or NATS consumer to use, and the position at which it starts if it is new.
+    ///
+    /// By default, the settings of the connection URL apply.
     pub cursor: Cursor,
     /// The options that a listener passes to its provider.
     #[doc(hidden)]
@@ -94,7 +97,7 @@ impl Session {
         self.create_consumer_with(destination, &ConsumerOptions::default()).await
     }
 
-    /// Creates a consumer with the given prefetch. With 0, each message is pulled on demand.
+    /// Creates a consumer with the given prefetch size. If `prefetch` is 0, the consumer pulls each message on demand.
     ///
     /// # Errors
     /// See [`Session::create_consumer`].
@@ -107,7 +110,7 @@ impl Session {
         self.create_consumer_with(destination, &options).await
     }
 
-    /// Creates a consumer that receives only messages that match a [`Selector`]. A blank selector matches all.
+    /// Creates a consumer that receives only messages that match a [`Selector`]. A blank selector matches all messages.
     ///
     /// # Errors
     /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_consumer`].
@@ -168,6 +171,7 @@ impl Session {
         const OPERATION: &str = "create_durable_consumer";
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
+
         let reject = |reason: &str| {
             let destination = topic.to_string();
             let reason = reason.to_owned();
@@ -180,6 +184,7 @@ impl Session {
             return reject("a temporary topic cannot have durable subscriptions");
         }
         check_name(OPERATION, name)?;
+
         self.open_consumer(OPERATION, topic, SubscriptionKind::Durable(name.into()), options).await
     }
 
@@ -215,6 +220,7 @@ impl Session {
             // The messages that this consumer receives join the handler's transaction.
             inner.take_turn(operation, Access::Use).await?;
         }
+
         if options.selector.is_some() {
             self.check_supported(Capability::Selectors)?;
         }
@@ -227,6 +233,7 @@ impl Session {
         if destination.consumer_retroactive() {
             self.check_supported(Capability::RetroactiveConsumers)?;
         }
+
         let factory = inner.connection.factory();
         if !options.cursor.is_default() {
             factory
@@ -236,6 +243,7 @@ impl Session {
         if let Some(queue) = options.redelivery.as_ref().and_then(|it| it.dead_letter_queue.as_deref()) {
             dead_letter::check_queue(queue)?;
         }
+
         let is_durable = kind.is_durable();
         let mut configured = options.prefetch.or(destination.consumer_prefetch());
         let limit = factory.configured_prefetch(destination, is_durable);
@@ -245,13 +253,14 @@ impl Session {
             && let Some(fixed) = factory.profile().fixed_prefetch
         {
             let size = limit.unwrap_or(fixed);
-            // Resizing takes a new consumer at the broker, which would cost an exclusive consumer its turn.
+            // This broker can resize the prefetch only by opening a new consumer. An exclusive consumer would then lose its place as the active consumer.
             if size > 0 && factory.profile().limits_returns && !destination.consumer_exclusive() {
                 cautious = Some(AdaptivePrefetch::cautious(size));
             } else {
                 configured = Some(size);
             }
         }
+
         let adaptive = if cautious.is_some() {
             cautious
         } else if options.adaptive_prefetch && configured.is_none() && limit != Some(0) {
@@ -264,9 +273,11 @@ impl Session {
         } else {
             None
         };
+
         let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial)).or(limit);
         let default = if is_durable { factory.durable_prefetch() } else { factory.prefetch(destination) };
         let prefetch = configured.unwrap_or(default);
+
         let policy = AckPolicy {
             mode: inner.mode,
             is_topic: destination.is_topic(),
@@ -275,6 +286,7 @@ impl Session {
         };
         let (id, buffer) = self.new_subscription(policy, prefetch, adaptive);
         let consumer = Consumer::new(self.clone(), id, buffer, prefetch == 0);
+
         let subscribe = Subscribe {
             subscription: id,
             session: inner.id,
@@ -294,13 +306,15 @@ impl Session {
             cursor: options.cursor.clone(),
             options: options.subscription,
         };
+
         let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
         opened.await.map_err(|error| JmsError::from_provider(operation, error))?;
         Ok(consumer)
     }
 
-    /// Creates a browser over the messages currently in `queue`. If the queue does not exist, the browser
-    /// yields no messages. This method is cancel safe.
+    /// Creates a browser over the messages currently in `queue`.
+    ///
+    /// If the queue does not exist, the browser yields no messages. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is closed, or [`JmsError::Unsupported`] if the provider
@@ -310,7 +324,7 @@ impl Session {
         self.create_browser_with_selector(queue, "").await
     }
 
-    /// Creates a browser over the messages that match a [`Selector`]. A blank selector matches all.
+    /// Creates a browser over the messages that match a [`Selector`]. A blank selector matches all messages.
     ///
     /// # Errors
     /// Returns [`JmsError::Selector`] if the selector is invalid. See also [`Session::create_browser`].
@@ -325,16 +339,19 @@ impl Session {
             self.check_supported(Capability::Selectors)?;
         }
         self.check_supported(Capability::Browse)?;
+
         let connection = &self.inner.connection;
         let (subscription, buffer) = self.new_subscription(AckPolicy::for_browser(), 0, None);
         let credit = queue.consumer_prefetch().filter(|prefetch| *prefetch > 0);
         let credit = credit.unwrap_or_else(|| connection.factory().browser_prefetch());
         let browser = QueueBrowser::new(self.clone(), subscription, buffer, credit);
+
         let session = self.inner.id;
         let browse = Command::Browse { subscription, session, destination: queue.clone(), selector };
         let opened = connection.submit(browse);
         // The grant fails if the browse does, so its receipt can be ignored.
         drop(connection.submit(Command::GrantCredit { subscription, credit }));
+
         opened.await?;
         Ok(browser)
     }
@@ -365,11 +382,13 @@ impl Session {
     ) -> Result<TemporaryDestination, JmsError> {
         self.inner.check_open(operation)?;
         self.check_supported(Capability::TemporaryDestinations)?;
+
         let connection = &self.inner.connection;
         let name = format!("{}:{}", connection.id(), connection.next_number());
         let destination = Destination::temporary(kind, &name)?;
         let created =
             connection.submit(Command::CreateTemporary { destination: destination.clone() }).await?;
+
         let destination = match created {
             Confirmation::Created(assigned) => assigned,
             _ => destination,
@@ -395,10 +414,12 @@ impl Session {
         let inner = &self.inner;
         let id = SubscriptionId(inner.connection.next_number());
         let buffer = Arc::new(Buffer::new(prefetch));
+
         let mut tracker =
             DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().instant());
         tracker.adaptive_prefetch = adaptive;
         tracker.timer = policy.interval(prefetch).and_then(|interval| FlushTimer::start(interval, inner, id));
+
         inner.state.lock().subscriptions.insert(id, tracker);
         inner.connection.sink().add(id, Arc::clone(&buffer));
         (id, buffer)

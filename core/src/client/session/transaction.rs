@@ -27,8 +27,9 @@ impl SessionInner {
             .clone()
     }
 
-    /// Commits the transaction. The future submits the commit to the provider when it is first polled. Any
-    /// later send or receive therefore belongs to the next transaction, even if the future is dropped.
+    /// Commits the transaction.
+    ///
+    /// The future submits the commit to the provider when it is first polled. Any later send or receive therefore belongs to the next transaction, even if the future is dropped.
     pub(super) async fn commit(self: &Arc<Self>) -> Result<(), JmsError> {
         match self.submit_commit()? {
             Submission::Nothing => Ok(()),
@@ -45,6 +46,7 @@ impl SessionInner {
     fn submit_commit(&self) -> Result<Submission, JmsError> {
         let mut state = self.state.lock();
         self.check_usable("commit")?;
+
         if !state.delayed.is_empty() {
             state
                 .rollback_only
@@ -61,6 +63,7 @@ impl SessionInner {
         if state.transaction.is_none() && state.unsettled.is_empty() {
             return Ok(Submission::Nothing);
         }
+
         let transaction = self.transaction(&mut state);
         let (_, ranges) = self.settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
         state.transaction = None;
@@ -83,8 +86,9 @@ impl SessionInner {
         outcome.map(drop).map_err(JmsError::from)
     }
 
-    /// Stops tracking the deliveries of a completed transaction. `rollback` is the cause if the transaction
-    /// was rolled back, in which case the deliveries are released for redelivery.
+    /// Stops tracking the deliveries of a completed transaction.
+    ///
+    /// `rollback` is the cause if the transaction was rolled back, in which case the deliveries are released for redelivery.
     pub(super) fn finish_ranges(&self, ranges: Vec<Range>, rollback: Option<&Cause>) {
         let mut state = self.state.lock();
         for (subscription, first, last) in ranges {
@@ -100,15 +104,17 @@ impl SessionInner {
         }
     }
 
-    /// Rolls back the transaction and releases its received messages for redelivery. The future submits the
-    /// rollback when it is first polled, so dropping it afterwards does not cancel the rollback.
+    /// Rolls back the transaction and releases its received messages for redelivery.
+    ///
+    /// The future submits the rollback when it is first polled, so dropping it afterwards does not cancel the rollback.
     pub(super) async fn rollback(&self, cause: Cause) -> Result<(), JmsError> {
         let receipts = self.submit_rollback(&mut self.state.lock(), None, cause);
         confirm_all(receipts).await
     }
 
-    /// Rolls back the transaction. Delivery `number` is redelivered, dead-lettered or discarded, as specified
-    /// by `kind`. All other messages received in the transaction are redelivered.
+    /// Rolls back the transaction.
+    ///
+    /// Delivery `number` is redelivered, dead-lettered or discarded, as specified by `kind`. All other messages received in the transaction are redelivered.
     pub(in crate::client) async fn rollback_and_release(
         &self,
         subscription: SubscriptionId,
@@ -122,6 +128,7 @@ impl SessionInner {
             },
             _ => Cause::failure("the transaction was rolled back"),
         };
+
         let release = Some((subscription, number, kind));
         let receipts = self.submit_rollback(&mut self.state.lock(), release, cause);
         confirm_all(receipts).await
@@ -134,6 +141,7 @@ impl SessionInner {
         cause: Cause,
     ) -> Vec<Receipt> {
         state.delayed.clear();
+
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
         state.rollback_only = if is_xa { Some("a received message was released".into()) } else { None };
@@ -143,10 +151,12 @@ impl SessionInner {
         } else {
             None
         };
+
         let mut released = None;
         if let Some((subscription, number, kind)) = release {
             released = self.settle_one_locked(state, subscription, number, kind);
         }
+
         let redeliver = AckKind::Redelivered { delay: None, cause };
         let (mut receipts, _) = self.settle_ranges(state, &redeliver, None);
         receipts.extend(released);
@@ -155,8 +165,9 @@ impl SessionInner {
     }
 }
 
-/// The action that `commit` took. It submits a commit to the provider, a rollback if the transaction is
-/// rollback-only, or no command at all.
+/// The action that `commit` took.
+///
+/// It submits a commit to the provider, a rollback if the transaction is rollback-only, or no command at all.
 enum Submission {
     Nothing,
     Commit(Commit),

@@ -11,12 +11,11 @@ use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
 use crate::xa::Vote;
 
-/// A session whose transactions are controlled by a transaction manager. It combines Java's `XASession` and
-/// `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.
+/// A session whose transactions are controlled by a transaction manager.
 ///
-/// Sends are allowed only between [`start`](Self::start) and [`end`](Self::end). A received message joins a
-/// branch at the next call to `end`. Keep the session open until that branch is committed or rolled back, and
-/// do so on the same connection. Otherwise the client cannot release the message after a rollback.
+/// It combines Java's `XASession` and `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.
+///
+/// A *branch* is the broker's part of a distributed transaction. Sends are allowed only between [`start`](Self::start) and [`end`](Self::end). A received message joins a branch at the next call to `end`. Keep the session open until that branch is committed or rolled back, and commit or roll back on the same connection. Otherwise the client cannot release the message after a rollback.
 ///
 /// Once the future of any method has been polled, dropping it does not cancel the request. Use
 /// [`JmsError::xa_code`] to get the XA error code for any error.
@@ -28,8 +27,10 @@ use crate::xa::Vote;
 /// async fn send(connection: &Connection, xid: &Xid) -> Result<(), JmsError> {
 ///     let session = connection.create_xa_session().await?;
 ///     session.start(xid).await?;
+///
 ///     session.send(&Destination::queue("ledger")?, &Message::from_text("debit"), &SendOptions::default()).await?;
 ///     session.end(xid).await?;
+///
 ///     if session.prepare(xid).await? == Vote::Prepared {
 ///         session.commit(xid).await?;
 ///     }
@@ -53,8 +54,9 @@ impl XaSession {
         Self(session)
     }
 
-    /// Associates the session with the branch `xid`. The broker creates the branch if it does not exist.
-    /// Otherwise the session joins or resumes it, like `TMJOIN` and `TMRESUME` in Java.
+    /// Associates the session with the branch `xid`.
+    ///
+    /// The broker creates the branch if it does not exist. Otherwise the session joins or resumes it, like `TMJOIN` and `TMRESUME` in Java.
     ///
     /// # Errors
     /// Fails if the session is already associated with a branch, the branch is prepared, `xid` is invalid, or
@@ -71,6 +73,7 @@ impl XaSession {
             state.transaction = Some(transaction.clone());
             self.inner.connection.submit(Command::Begin { transaction: transaction.clone() })
         };
+
         if let Err(error) = receipt.await {
             self.inner.state.lock().transaction.take_if(|current| *current == transaction);
             return Err(error.into());
@@ -78,9 +81,9 @@ impl XaSession {
         Ok(())
     }
 
-    /// Adds the session's received messages to the branch `xid`, then dissociates the session from the
-    /// branch. Also use this method to suspend a branch: [`start`](Self::start) can resume any unprepared
-    /// branch.
+    /// Adds the session's received messages to the branch `xid`, then dissociates the session from the branch.
+    ///
+    /// Also use this method to suspend a branch: [`start`](Self::start) can resume any unprepared branch.
     ///
     /// # Errors
     /// Returns [`JmsError::IllegalState`] if the session is not associated with `xid`. If a send has failed or a
@@ -94,12 +97,14 @@ impl XaSession {
                 let reason = format!("the session is not associated with {xid}");
                 return Err(JmsError::IllegalState { operation: "end", reason });
             }
+
             let (_, ranges) = self.inner.settle_ranges(&mut state, &AckKind::Standard, Some(&transaction));
             if !ranges.is_empty() {
                 state.xa_branches.get_or_insert_default().entry(xid.clone()).or_default().extend(ranges);
             }
             (self.inner.connection.submit(Command::End { transaction }), state.rollback_only.take())
         };
+
         if let Some(reason) = rollback_only {
             self.rollback(xid).await?;
             return Err(JmsError::TransactionRolledBack { reason: reason.text, is_full: reason.is_full });
@@ -143,8 +148,9 @@ impl XaSession {
         self.complete("rollback", BranchRequest::Rollback, xid).await.map(drop)
     }
 
-    /// Returns the ids of all prepared or heuristically completed branches on the broker, including those of
-    /// other clients. A transaction manager must ignore the ids that it did not create.
+    /// Returns the ids of all prepared or heuristically completed branches on the broker, including those of other clients.
+    ///
+    /// A transaction manager must ignore the ids that it did not create.
     ///
     /// # Errors
     /// Fails if the session is closed, or if the user may not use XA transactions.
@@ -173,9 +179,11 @@ impl XaSession {
         xid: &Xid,
     ) -> Result<Confirmation, JmsError> {
         self.inner.check_usable(operation)?;
+
         let connection = Arc::clone(&self.inner.connection);
         let xid = xid.clone();
         let transaction = TransactionId::Xa(xid.clone());
+
         // A rollback is allowed while other sessions work on the branch, because their work then fails.
         let is_associated = if request == BranchRequest::Rollback {
             self.inner.is_associated_with(&transaction)
@@ -186,6 +194,7 @@ impl XaSession {
             let reason = format!("a session is still associated with {xid}; call `end` first");
             return Err(JmsError::IllegalState { operation, reason });
         }
+
         let receipt = connection.submit(request.command(transaction));
         // The task releases the received messages after a rollback, even if the caller drops this future.
         let task = tokio::spawn(async move {
@@ -198,6 +207,7 @@ impl XaSession {
             }
             result
         });
+
         Ok(task.await.unwrap_or(Err(ProviderError::ConnectionLost))?)
     }
 }

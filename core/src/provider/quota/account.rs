@@ -18,7 +18,7 @@ pub struct Ledger(Arc<LedgerState>);
 struct LedgerState {
     quotas: Quotas,
     default_limits: Arc<Limits>,
-    /// An account exists only while it is in use. Dropping it takes this lock.
+    /// The accounts by user name. An account exists only while it is in use. Dropping an account takes this lock.
     accounts: Mutex<BTreeMap<Arc<str>, Weak<AccountState>>>,
 }
 
@@ -147,8 +147,9 @@ impl Account {
         &self.0.used[resource as usize]
     }
 
-    /// Returns the size of the objects of the resources that `is_included` selects. It is derived from the counts, so
-    /// it needs no release of its own.
+    /// Returns the total size of the objects that count towards the resources selected by `is_included`.
+    ///
+    /// The size is derived from the object counts, so it does not have to be released separately.
     fn object_bytes(&self, is_included: impl Fn(Resource) -> bool) -> u64 {
         let bytes =
             |resource: Resource| self.counter(resource).load(Ordering::Relaxed) * resource.unit_bytes();
@@ -162,20 +163,22 @@ impl Account {
         if self.user().is_none() || resource == Resource::BufferedBytes {
             return Ok(());
         }
+
         let limit = self.limit(Resource::BufferedBytes);
         let reserve = limit / RESERVE_DIVISOR;
         let bytes = amount.saturating_mul(resource.unit_bytes());
-        // Buffers fill the budget in ordinary flow control, which must leave room for new objects.
+        // Ordinary flow control lets buffers fill the whole budget, but there must still be room for new objects.
         let buffers = self.counter(Resource::BufferedBytes).load(Ordering::Relaxed);
         let buffers = buffers.min(limit).saturating_sub(reserve);
         let held = self.object_bytes(|_| true) + buffers;
+
         let max_bytes = if resource.outlives_connection() {
             limit
         } else {
-            // A user whose queues fill the budget must still be able to connect and drain them. They can also exceed
-            // it, for example after a restart with a lower limit.
+            // A user whose queues fill the budget must still be able to connect and drain the queues. The queues can even exceed the budget, for example after a restart with a lower limit.
             limit.max(self.object_bytes(Resource::outlives_connection) + buffers).saturating_add(reserve)
         };
+
         if held.saturating_add(bytes) > max_bytes {
             return Err(self.exceeded(Resource::BufferedBytes, self.used(Resource::BufferedBytes), bytes));
         }
@@ -192,6 +195,7 @@ impl Account {
         let table = group.map(|group| format!(".groups.{group}")).unwrap_or_default();
         let noun = resource.plural_noun();
         let key = resource.key();
+
         let reason = format!(
             "{holder} uses {used} of {limit} {noun} and needs {amount} more (`broker.quotas{table}.{key}`)"
         );
@@ -255,6 +259,7 @@ impl Charge {
         if amount > 0 {
             self.account.check(self.resource, amount)?;
         }
+
         let counter = self.account.counter(self.resource);
         let limit = self.account.limit(self.resource);
         let mut used = counter.load(Ordering::Relaxed);
@@ -267,6 +272,7 @@ impl Charge {
                 Err(current) => used = current,
             }
         }
+
         Err(self.account.exceeded(self.resource, used, amount))
     }
 

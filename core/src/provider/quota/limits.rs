@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-/// The *reserve* of a user's memory budget is its limit divided by this number. Buffers can always use that much,
-/// and so can the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
+/// The divisor that determines the *reserve* of a user's memory budget.
+///
+/// The reserve is the budget's limit divided by this number. Buffers can always use as much memory as the reserve. The same applies to the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
 pub const RESERVE_DIVISOR: u64 = 16;
 
 /// Something that a client can make the broker hold.
@@ -69,13 +70,14 @@ impl Resource {
         }
     }
 
-    /// Returns the bytes that each counted unit takes from the user's memory budget. An object with a large name or
-    /// selector is several units.
+    /// Returns the number of bytes that each counted unit takes from the user's memory budget.
+    ///
+    /// An object with a large name or selector counts as several units.
     pub(super) const fn unit_bytes(self) -> u64 {
         match self {
             // The task and the protocol state of an idle connection.
             Self::Connections => 14 * 1024,
-            // A transaction is the largest of the three. The maps that hold them are about half empty.
+            // This resource counts sessions, producers and transactions, of which a transaction is the largest. The maps that hold these objects are about half empty.
             Self::Sessions => 1024,
             // A queue or a consumer, the first node of each of its maps, and its name.
             Self::Consumers

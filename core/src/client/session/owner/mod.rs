@@ -1,7 +1,8 @@
-//! The seam between a session and the listener container that settles its messages.
+//! The interface between a session and its *owner*, the listener container that settles the session's messages.
 //!
-//! The session asks its [`SessionOwner`] before an operation of the application reaches the broker. The owner acts
-//! through an [`OwnedSession`], whose methods only translate into commands. All decisions are the owner's.
+//! Before an operation of the application reaches the broker, the session asks its [`SessionOwner`] for permission. This is called taking a *turn*. The owner can also *hold* a transacted send, which means that it keeps the send as an [`Output`] and submits it later.
+//!
+//! The owner makes all decisions. It carries them out through an [`OwnedSession`], whose methods only translate the decisions into provider commands.
 
 mod output;
 
@@ -25,10 +26,12 @@ use crate::provider::{AckKind, Cause, Command, ConsumerProblem, Dispatch, Provid
 
 /// The owner of a session's unsettled messages.
 pub trait SessionOwner: Send + Sync {
-    /// Offers a transacted send of `bytes`. If the owner retains it, it calls `prepare` once and returns `true`.
+    /// Offers the owner a transacted send whose size is `bytes`.
+    ///
+    /// If the owner decides to hold the send, it calls `prepare` once and returns `true`.
     fn hold(&self, bytes: usize, prepare: &mut dyn FnMut() -> Output) -> bool;
 
-    /// Grants `access` if there is nothing to wait for or to submit.
+    /// Grants `access` immediately if the owner has nothing to wait for and nothing to submit first.
     fn try_turn(&self, access: Access) -> bool;
 
     /// Waits until `operation` may reach the broker.
@@ -42,17 +45,17 @@ pub trait SessionOwner: Send + Sync {
 /// The broker's refusal of an output or a commit.
 #[derive(Clone, Debug)]
 pub struct Rejection {
-    /// The place of the message in its run, as the owner has given it.
+    /// The position of the message in its run. The owner supplied this value when it submitted the output or the commit.
     pub position: usize,
     /// What was refused.
     pub what: Rejected,
     /// The provider's error.
     pub error: JmsError,
-    /// Whether the session still holds the messages. It does not if their consumer has closed during a commit.
+    /// Whether the session still holds the received messages. This is `false` if their consumer has closed during a commit.
     pub is_held: bool,
 }
 
-/// The subject of a [`Rejection`].
+/// The operation that a [`Rejection`] refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rejected {
     /// A send that the handler made in its transaction.
@@ -63,7 +66,7 @@ pub enum Rejected {
     Commit,
 }
 
-/// A transaction beside the session's own. Dropping it without a commit rolls it back.
+/// A transaction that the owner runs in addition to the session's own transaction. It is rolled back if it is dropped without a commit.
 #[derive(Debug)]
 pub struct RunTransaction {
     session: Session,
@@ -97,7 +100,9 @@ pub struct Committing<'a> {
 }
 
 impl Committing<'_> {
-    /// Waits for the broker. After a rejection, the deliveries are unsettled again.
+    /// Waits for the result of the commit, and returns the rejection if the commit has failed.
+    ///
+    /// After a rejection, the deliveries are unsettled again.
     pub async fn rejection(self) -> Option<Rejection> {
         let Self { session, position, receipt, acks } = self;
         let Err(error) = receipt.await else {
@@ -106,18 +111,19 @@ impl Committing<'_> {
             }
             return None;
         };
+
         let is_held =
             acks.is_none_or(|(subscription, numbers)| session.take_back(subscription, &numbers, &error));
         Some(Rejection { position, what: Rejected::Commit, error: error.into(), is_held })
     }
 }
 
-/// A session as its owner uses it. Where a method takes several deliveries, they are in order and have one consumer.
+/// The owner's handle to a session. If a method takes several deliveries, they must be in order and come from the same consumer.
 #[derive(Clone, Debug)]
 pub struct OwnedSession(Session);
 
 impl OwnedSession {
-    /// Makes `owner` the owner of `session`, unless it has had one.
+    /// Makes `owner` the owner of `session`, unless the session has had an owner before.
     #[must_use]
     pub fn new(session: &Session, owner: Weak<dyn SessionOwner>) -> Self {
         _ = session.inner.owner.set(owner);
@@ -155,8 +161,9 @@ impl OwnedSession {
         self.inner().connection.factory().send_timeout()
     }
 
-    /// Sets the redelivery delay in case the session's own commit fails with a partial send. Such
-    /// a commit releases its messages before the owner sees the error.
+    /// Sets the redelivery delay that applies if the session's own commit fails with a partial send.
+    ///
+    /// The delay must be set in advance, because such a commit releases its messages before the owner sees the error.
     pub fn set_partial_send_delay(&self, delay: Duration) {
         self.inner().state.lock().partial_send_delay = Some(delay);
     }
@@ -167,14 +174,15 @@ impl OwnedSession {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
     }
 
-    /// Returns whether the provider holds messages back, so that a crash suspect can run alone.
+    /// Returns whether the provider is holding messages back, so that a message that may have caused a crash can run alone.
     #[must_use]
     pub fn is_isolating(&self) -> bool {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_isolating())
     }
 
-    /// Waits for the next message of `consumer`, and receives it without an ack if `accepts` agrees. Returns `None` if it does
-    /// not, or if the consumer has closed or failed. Cancel safe.
+    /// Waits for the next message of `consumer`, and receives it if `accepts` returns `true`.
+    ///
+    /// The message is not acknowledged. Returns `None` if `accepts` refuses the message, or if the consumer has closed or failed. This method is cancel safe.
     pub async fn receive_if(
         &self,
         consumer: &super::Consumer,
@@ -195,9 +203,9 @@ impl OwnedSession {
         self.inner().state.lock().subscriptions.values().find_map(|tracker| tracker.buffer.problem())
     }
 
-    /// Says whether the next message would be received behind unsettled ones. If so, a redelivered message stays in the
-    /// buffer. No window is extended either: `MarkDelivered` is cumulative, so a lost connection would cost each of the
-    /// earlier messages an attempt.
+    /// Tells the session whether earlier messages will still be unsettled when the next message is received.
+    ///
+    /// While `has_earlier` is set, a redelivered message stays in the prefetch buffer, and no prefetch window is extended. Both actions would send `MarkDelivered`, which is cumulative. A lost connection would then cost each of the earlier messages a delivery attempt.
     pub fn set_has_earlier(&self, has_earlier: bool) {
         for tracker in self.inner().state.lock().subscriptions.values_mut() {
             tracker.has_earlier = has_earlier;
@@ -234,7 +242,7 @@ impl OwnedSession {
         self.inner().prepare_reply(destination, Arc::new(message), options)
     }
 
-    /// Begins a transaction beside the session's own.
+    /// Begins a transaction that is separate from the session's own transaction.
     #[must_use]
     pub fn begin(&self) -> RunTransaction {
         let connection = &self.inner().connection;
@@ -250,7 +258,7 @@ impl OwnedSession {
         Sending::new(self.inner())
     }
 
-    /// Acknowledges `deliveries` in `transaction`, and submits its commit. They count as settled meanwhile.
+    /// Acknowledges `deliveries` in `transaction`, and submits the commit. The deliveries count as settled while the commit is in progress.
     pub fn commit<'a>(
         &self,
         position: usize,
@@ -269,14 +277,16 @@ impl OwnedSession {
             let last = numbers[numbers.len() - 1];
             drop(session.acknowledge(*subscription, first, last, AckKind::Standard, Some(transaction.id())));
         }
+
         transaction.is_open = false;
         let receipt =
             session.connection.submit(Command::Commit { transaction: transaction.id(), one_phase: true });
         Committing { session, position, receipt, acks }
     }
 
-    /// Adds the acks of a consumer's unsettled deliveries from `first` to `last` to its batch. Returns whether the caller
-    /// should yield, so that the provider's task can transmit a flushed batch.
+    /// Adds acks for the unsettled deliveries from `first` to `last` to their consumer's ack batch.
+    ///
+    /// Returns `true` if the caller should yield, so that the provider's task can transmit a flushed batch.
     ///
     /// # Errors
     /// Fails if the session or its connection has ended, and a delivery is unsettled.
@@ -292,11 +302,12 @@ impl OwnedSession {
         }
     }
 
-    /// Settles `delivery` with `kind`, unless it is settled. If `rolls_back` is set, also rolls back the session's own
-    /// transaction, and releases all other deliveries.
+    /// Settles `delivery` with `kind`, unless the delivery is already settled.
+    ///
+    /// If `rolls_back` is set, this method also rolls back the session's own transaction, and releases all other deliveries.
     ///
     /// # Errors
-    /// Fails if the broker does not confirm that.
+    /// Fails if the broker does not confirm the release.
     pub async fn release(
         &self,
         delivery: &Delivery,
@@ -308,6 +319,7 @@ impl OwnedSession {
             self.inner().check_usable("release")?;
             return self.inner().rollback_and_release(subscription, number, kind).await;
         }
+
         if !delivery.is_settled() {
             self.inner().check_usable("release")?;
         }
@@ -323,7 +335,8 @@ impl OwnedSession {
         let Some((subscription, numbers)) = split(deliveries) else { return };
         let state = &mut *session.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
-        // The deliveries must still count as unsettled, or a range of batched acks could cover them.
+
+        // Flush while the deliveries still count as unsettled. Otherwise, a range of batched acks could cover them.
         session.flush_batch(subscription, tracker);
         let numbers: Vec<_> = numbers.map(|number| (number, tracker.unsettled.remove(number))).collect();
         // A range must not span a delivery whose commit is under way.
@@ -333,21 +346,22 @@ impl OwnedSession {
             let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
             drop(session.acknowledge(subscription, first, last, kind, None));
         }
+
         remove_if_settled(state, subscription);
     }
 
     /// Rolls back the session's own transaction, and returns all unsettled deliveries for immediate redelivery.
     ///
     /// # Errors
-    /// Fails if the broker does not confirm that.
+    /// Fails if the broker does not confirm the recovery.
     pub async fn recover(&self, cause: Cause) -> Result<(), JmsError> {
         self.recover_after(cause, Duration::ZERO).await
     }
 
-    /// Like [`Self::recover`], but the deliveries come back after `delay`.
+    /// Like [`Self::recover`], but the messages are redelivered after `delay`.
     ///
     /// # Errors
-    /// Fails if the broker does not confirm that.
+    /// Fails if the broker does not confirm the recovery.
     pub async fn recover_after(&self, cause: Cause, delay: Duration) -> Result<(), JmsError> {
         self.inner().check_usable("requeue")?;
         self.inner().requeue(cause, delay).await
@@ -358,14 +372,15 @@ impl OwnedSession {
         drop(self.inner().close_subscription(delivery.position().0));
     }
 
-    /// Runs user code that handles the rejection of an earlier message, while another handler may be running. The code's
-    /// transacted sends are discarded, as by a rollback, and it cannot settle messages.
+    /// Runs user code that handles the rejection of an earlier message.
+    ///
+    /// Another handler may be running at the same time. The user code cannot settle messages, and its transacted sends are discarded as if they had been rolled back.
     pub async fn handle_rejection<F: Future>(&self, future: F) -> F::Output {
         handling_rejection(future).await
     }
 }
 
-/// Returns the consumer of `deliveries` and their numbers, or `None` if there are none.
+/// Returns the subscription and the delivery numbers of `deliveries`, or `None` if the iterator is empty.
 #[inline]
 fn split<'a>(
     mut deliveries: impl Iterator<Item = &'a Delivery>,
@@ -383,7 +398,7 @@ pub(super) struct TurnWaits {
     earlier: Duration,
 }
 
-/// An operation that waits for its turn until this value is dropped.
+/// A guard that marks an operation as waiting for its turn. Dropping the guard ends the wait.
 struct Waiter<'a>(&'a SessionInner);
 
 impl<'a> Waiter<'a> {
@@ -408,8 +423,9 @@ impl Drop for Waiter<'_> {
 }
 
 impl Session {
-    /// Waits until the calling handler may use this session directly: the earlier messages are settled, and its held
-    /// sends are submitted. Does nothing outside a listener container.
+    /// Waits until the calling handler may use this session directly.
+    ///
+    /// The handler may do so once the earlier messages are settled and its held sends have been submitted. Does nothing outside a listener container.
     ///
     /// # Errors
     /// Fails if a held send is rejected, or if an earlier message must be redelivered first.
@@ -422,8 +438,9 @@ impl Session {
         self.inner.take_turn("send", Access::Use).await
     }
 
-    /// Waits until the messages before that of the calling handler are settled, so that an output on another session
-    /// cannot overtake theirs. Returns at once outside a listener container. Cancel safe.
+    /// Waits until all messages that precede the calling handler's message are settled.
+    ///
+    /// This keeps a send on another session from overtaking the outputs of the earlier messages. Outside a listener container, this function returns immediately. It is cancel safe.
     ///
     /// # Errors
     /// Fails if an earlier message must be redelivered first.
@@ -458,6 +475,7 @@ impl SessionInner {
             let reason = "the container settles this message; return a disposition instead".to_owned();
             return Err(JmsError::IllegalState { operation, reason });
         }
+
         if owner.try_turn(access) {
             return Ok(());
         }
@@ -470,8 +488,9 @@ impl SessionInner {
         state.subscriptions.get(&subscription).is_some_and(|tracker| tracker.unsettled.has_any_in(numbers))
     }
 
-    /// Marks the deliveries of a failed commit as unsettled again. Returns `false` if their consumer has closed, in
-    /// which case the broker may have requeued the messages.
+    /// Marks the deliveries of a failed commit as unsettled again.
+    ///
+    /// Returns `false` if their consumer has closed, in which case the broker may have requeued the messages.
     fn take_back(&self, subscription: SubscriptionId, numbers: &[u64], error: &ProviderError) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
@@ -482,6 +501,7 @@ impl SessionInner {
             drop(self.acknowledge(subscription, numbers[0], numbers[numbers.len() - 1], kind, None));
             return false;
         };
+
         for number in numbers {
             tracker.unsettled.insert(*number);
         }

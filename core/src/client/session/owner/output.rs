@@ -21,7 +21,7 @@ use crate::schedule::{SchedulerRequest, needs_scheduler};
 pub struct Output {
     message: Arc<Message>,
     timeout: Option<Duration>,
-    /// Whether the message is a handler's return value. Otherwise, the handler has seen its id.
+    /// Whether the message is a handler's return value. If it is not, the handler has sent the message itself and has seen the message id.
     is_reply: bool,
     needs_session: bool,
 }
@@ -45,7 +45,9 @@ impl Output {
 pub struct Sending<'a> {
     session: &'a SessionInner,
     sends: Vec<Submitted>,
-    /// Set if the sends belong to the session's own transaction, which must not commit without them.
+    /// The guard that keeps the session's own transaction from committing without these sends.
+    ///
+    /// `None` if the sends do not belong to that transaction.
     guard: Option<SendGuard<'a>>,
 }
 
@@ -63,24 +65,28 @@ impl<'a> Sending<'a> {
         Self { session, sends: Vec::new(), guard: None }
     }
 
-    /// Submits `outputs` as a handler's sends are: in the session's own transaction, if it is transacted.
+    /// Submits `outputs` in the same way as a handler's own sends.
+    ///
+    /// If the session is transacted, the outputs join the session's own transaction.
     pub fn submit(&mut self, position: usize, outputs: &[Output]) {
         if outputs.is_empty() {
             return;
         }
+
         let session = self.session;
         let state = &mut *session.state.lock();
         // A transaction that begins after the close would never be completed.
         let has_transaction =
             session.mode == AcknowledgeMode::Transacted && session.check_usable("send").is_ok();
         let transaction = has_transaction.then(|| session.transaction(state));
+
         self.push(state, position, outputs, transaction.as_ref(), true);
         if let Some(transaction) = transaction {
             self.guard.get_or_insert_with(|| session.guard_sends(transaction, None));
         }
     }
 
-    /// Submits `outputs` in `transaction`. Unless they `may_block`, flow control rejects them at once.
+    /// Submits `outputs` in `transaction`. If `may_block` is `false`, flow control rejects the outputs immediately instead of blocking them.
     pub fn submit_in(
         &mut self,
         transaction: &RunTransaction,
@@ -119,7 +125,7 @@ impl<'a> Sending<'a> {
             }
             match (receipt.await, temporary) {
                 (Ok(_), _) => {}
-                // Nobody is waiting for this message any more. That does not fail a transaction.
+                // The temporary destination was deleted, so nobody is waiting for this message any more. The transaction may still commit.
                 (Err(error @ ProviderError::InvalidDestination { .. }), Some(destination)) => {
                     DiscardReason::TemporaryDeleted.count(1);
                     tracing::warn!(%destination, %error, "reply dropped: the temporary reply destination was deleted");
@@ -133,6 +139,7 @@ impl<'a> Sending<'a> {
                 }
             }
         }
+
         if let Some(guard) = &mut self.guard {
             guard.disarm();
         }
@@ -141,7 +148,7 @@ impl<'a> Sending<'a> {
 }
 
 impl SessionInner {
-    /// Offers a transacted send to `owner`. Returns the message's id, or `None` if the send must be submitted now.
+    /// Offers a transacted send to `owner`. Returns the message's id if the owner holds the send, or `None` if the send must be submitted now.
     pub(in crate::client::session) fn try_hold(
         &self,
         owner: &dyn SessionOwner,
@@ -157,6 +164,7 @@ impl SessionInner {
         {
             return None;
         }
+
         let mut held_id = None;
         owner.hold(message.size(), &mut || {
             held_id = Some(self.set_output_headers(&mut self.state.lock(), destination, message, options));
@@ -174,9 +182,11 @@ impl SessionInner {
         options: &SendOptions,
     ) -> Result<(MessageId, Option<Output>), JmsError> {
         self.check_composite(destination)?;
+
         let needs_session = !self.can_defer(destination, &message, options);
         let state = &mut *self.state.lock();
         let id = self.set_output_headers(state, destination, &mut message, options);
+
         if let Some(captured) = &mut state.captured {
             self.connection.factory().check_send(&message)?;
             captured.push(message);
@@ -185,7 +195,9 @@ impl SessionInner {
         Ok((id, Some(Output { message, timeout: self.timeout_of(options), is_reply: true, needs_session })))
     }
 
-    /// Returns `false` for a send that the client itself may reject or store, or whose sender needs the broker's answer.
+    /// Returns whether a send can be held and submitted later.
+    ///
+    /// A send cannot be held if the client itself may reject or store the message, or if the sender needs the broker's answer.
     fn can_defer(&self, destination: &Destination, message: &Message, options: &SendOptions) -> bool {
         if self.check_composite(destination).is_err() {
             return false;
@@ -219,6 +231,7 @@ impl SessionInner {
             let error = self.connection.sink().failure().cloned().unwrap_or(ProviderError::ConnectionLost);
             return Receipt::ready(Err(error));
         }
+
         let mut message = Arc::clone(&output.message);
         if output.needs_session
             && !self.connection.supports(Capability::Scheduling)
@@ -226,9 +239,10 @@ impl SessionInner {
         {
             return self.send_delayed(state, message);
         }
+
         let producer = self.anonymous_producer(state);
         let mut sequence = message.headers().message_id.as_ref().map_or(0, |id| id.sequence);
-        // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier ones.
+        // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier sequence numbers.
         if sequence <= state.last_sequence {
             let headers = Arc::make_mut(&mut message).headers_mut();
             let id = producer.next_message_id();
@@ -239,6 +253,7 @@ impl SessionInner {
             headers.message_id = Some(id);
         }
         state.last_sequence = sequence;
+
         let timeout = if may_block { output.timeout } else { Some(Duration::ZERO) };
         let send =
             SendMessage { producer: producer.id(), message, transaction: transaction.cloned(), timeout };
