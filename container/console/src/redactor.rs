@@ -37,7 +37,9 @@ impl Redactor {
 
     /// Creates a redactor that masks the properties and JSON fields that have one of `names`.
     ///
-    /// Names are compared case-insensitively, and JSON fields are masked at any depth. The redactor cannot find fields in a body that is not JSON, so it masks such a body completely.
+    /// The comparison of names ignores the case of ASCII letters only, so `iban` matches `IBAN`, but `clé` does not match `CLÉ`.
+    ///
+    /// JSON fields are masked at any depth. The redactor cannot find fields in a body that is not JSON, so it masks such a body completely.
     pub fn fields(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let names: Vec<String> = names.into_iter().map(Into::into).collect();
         Self::new(move |message| {

@@ -210,7 +210,9 @@ impl Selection {
 
     /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
     ///
-    /// In a broker's queue, the count examines the first 20,000 letters. It continues up to 50,000 letters as long as it has taken less than half a second. In a data source, the count examines up to 200,000 letters.
+    /// In a broker's queue, the count examines up to 50,000 letters. After half a second, it stops as soon as it has examined 20,000 letters or 32 MiB of letters. By default, ActiveMQ shows only 400 letters of a queue. In a data source, the count examines up to 200,000 letters.
+    ///
+    /// If the count stops early, [`Causes::is_complete`] is `false`.
     ///
     /// # Errors
     /// Returns [`ServiceError::Refused`] if the selection has a condition or a limit, or if its

@@ -22,7 +22,7 @@ use crate::internal::CauseGroupInternals;
 use crate::service::source::{ACTIVEMQ_BROWSE_LIMIT, MAX_PAGE_BYTES, select_by_ids, selector_literal};
 
 const MAX_COUNTED_LETTERS: u64 = 50_000;
-/// The number of letters that are counted even if the broker is slow, because the latest causes are at the end of the queue.
+/// The number of letters that are counted even if the broker is slow, because the latest causes are at the end of the queue. A slow count can stop earlier if the letters add up to `MAX_PAGE_BYTES`.
 const MIN_COUNTED_LETTERS: u64 = 20_000;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
 /// How long to wait for a browsed letter that the broker does not deliver.
