@@ -151,7 +151,7 @@ pub impl QueuedMessage {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The number of messages that the action has made due, deleted or dead-lettered. For a retry, this is the number of dead letters that the listener has handled successfully.
+    /// The number of messages that the action has made due, deleted or dead-lettered. For a retry, this is the number of dead letters that the listener has handled and acknowledged.
     pub succeeded: u64,
     /// The number of dead letters that have failed again, and therefore remain dead letters.
     pub failed: u64,

@@ -244,7 +244,7 @@ impl Selection {
     ///
     /// The letters go to the workers of their listener, and each letter gets a fresh set of attempts. If the listener is stopped in this process, another instance carries out the retry.
     ///
-    /// A letter is removed only after its handler has succeeded. A crash therefore loses nothing, but a few letters can be handled twice.
+    /// A letter is removed only after the listener has acknowledged it, which normally happens when the handler has succeeded. A crash therefore loses nothing, but a few letters can be handled twice.
     ///
     /// A letter remains a dead letter, with its new cause, if it runs out of attempts or if its retry delays would add up to more than a minute. Letters that arrive during the action are left for the next retry.
     ///
