@@ -177,7 +177,7 @@ impl RedeliveryPolicy {
 
     /// Returns the policy that determines the retry delays of one message.
     ///
-    /// A listener that continues while a message waits will try its whole backlog during an outage. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff.
+    /// A listener that continues while a message waits will try its whole backlog during an outage. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff, unless `delay` or `backoff_multiplier` is set.
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
         if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {

@@ -9,7 +9,7 @@ const BINARY_PREFIX: &str = "corriere-bytes:";
 
 /// Returns the message group for a record with the given key.
 ///
-/// If the key is valid UTF-8, the group is the key itself. Otherwise, the group is `corriere-bytes:` followed by the key's bytes in hexadecimal.
+/// If the key is valid UTF-8, the group is the key itself. Otherwise, the group is `corriere-bytes:` followed by the key's bytes in hexadecimal. A key that itself starts with `corriere-bytes:` is also encoded in this way, so that two different keys never get the same group.
 #[must_use]
 pub fn group_of_key(key: &[u8]) -> Cow<'_, str> {
     if let Ok(text) = str::from_utf8(key)

@@ -268,7 +268,7 @@ impl Message {
 
     /// Returns the id of the original send, or `None` if the message has no id.
     ///
-    /// Use this id for deduplication. It does not change when a bridge forwards the message or when a `failover:` client resends the message. It is also unique if an AMQP client gives several messages the same `JMSMessageID`.
+    /// Use this id for deduplication. It does not change when a bridge forwards the message or when a `failover:` client resends the message. It is unique even if an AMQP client gives several messages the same `JMSMessageID`.
     ///
     /// If the message has a `JMSXUserID`, the id has the form `USER/ID`. This keeps one user from imitating the ids of another user.
     #[must_use]

@@ -16,7 +16,7 @@ use crate::message::Message;
 /// The start of the reserved topic name under which the broker lists a mailbox.
 pub const MAILBOX_TOPIC_PREFIX: &str = "$corriere.mailbox.";
 
-/// Name of an `int` property.
+/// Name of the `int` property that holds a key to add to a mailbox's state.
 ///
 /// If a connection with a durable mailbox sends a persistent message with this property outside a transaction, the broker adds that key to the mailbox's state, atomically with storing the message.
 pub const MAILBOX_STATE_KEY: &str = "mailboxStateKey";

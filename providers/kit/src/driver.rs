@@ -160,8 +160,8 @@ pub trait Driver: Debug + Send + Sync + 'static {
 /// If a link is dropped without a call to [`Self::close`], this must look like a crash to the
 /// broker.
 ///
-/// One task calls [`Self::publish`], and another task calls the other async methods. Each task
-/// makes one call at a time.
+/// One task calls [`Self::publish`]. These calls can overlap, but only for batches that have no
+/// destination in common. Another task calls the other async methods, one call at a time.
 ///
 /// An error fails only the operation that returned it. The exception is
 /// [`ProviderError::ConnectionLost`], which ends the connection. The application then opens a new

@@ -41,7 +41,7 @@ pub fn max_gap(length: Duration) -> Duration {
     renewal_interval(length) + patience(length)
 }
 
-/// Returns the time after which any instance may end a lease whose holder has missed its renewal.
+/// Returns how long a lease must be overdue (see [`LeaseRow::missed_for`]) before any instance may end it.
 ///
 /// Without this limit, instances that keep crashing would never take over from each other.
 #[must_use]

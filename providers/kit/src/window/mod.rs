@@ -38,7 +38,7 @@ pub struct Incoming<T> {
     /// only prefetched.
     ///
     /// Requeues use up attempts, but the message is still delivered when no attempt is left. If the
-    /// requeues exceed the redelivery limit by 10, the message may be crashing its consumers. Such
+    /// requeues exceed the redelivery limit by more than 10, the message may be crashing its consumers. Such
     /// a message is called a *suspect*, and is delivered alone. Default: 0.
     pub requeues: u32,
     /// The number of processes that ended while this message was their [`Window::running_suspect`].
@@ -46,7 +46,7 @@ pub struct Incoming<T> {
     /// If the number exceeds the redelivery limit, the message is dead-lettered.
     ///
     /// `None` means that the receiver does not count crashes. The kit then dead-letters the
-    /// receiver's first message whose requeues exceed the limit by 20. Default: `None`.
+    /// receiver's first message whose requeues exceed the limit by more than 20. Default: `None`.
     pub crashes: Option<u32>,
     /// Whether to flag the message as redelivered even if `failures` and `requeues` are both 0.
     /// Default: `false`.
