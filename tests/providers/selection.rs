@@ -17,7 +17,7 @@ over_each_peer! {
     changing_the_selector_recreates_a_durable_subscription
         except RabbitMq "Unsupported(Selectors)",
     exclusive_and_priority_options_determine_which_consumer_gets_messages
-        as "Consumers: priorities, and exclusive beside ordinary consumers"
+        as "Consumers: consumer priorities, and mixing exclusive and ordinary consumers on one queue"
         except RabbitMq "already consumes it without `consumer.exclusive`"
         except Postgres "already consumes it without `consumer.exclusive`",
 }
