@@ -91,7 +91,7 @@ mod tests {
         app.idle().await;
         app.settled(on_email::DEF).await.failed().times(1).delayed().times(1);
 
-        // The waiting e-mail survives. The counts start again from zero.
+        // The waiting e-mail survives. The `acked` and `failed` counts restart at zero.
         let app = app.crash().await;
         app.settled(on_email::DEF).await.delayed().times(1);
 
