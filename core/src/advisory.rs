@@ -70,7 +70,7 @@ impl AdvisoryTopic {
     /// # Errors
     /// Fails if the resulting name exceeds [`Destination::MAXIMUM_NAME_BYTES`].
     pub fn of(self, destination: &Destination) -> Result<Destination, DestinationError> {
-        // ActiveMQ does not distinguish temporary destinations in these families.
+        // For these categories, ActiveMQ omits `Temp` from the topic name even if the destination is temporary.
         let omits_temp = matches!(self, Self::Consumer | Self::Producer | Self::Expired);
         let temp = if destination.is_temporary() && !omits_temp { "Temp" } else { "" };
         let kind = if destination.is_topic() { "Topic" } else { "Queue" };

@@ -22,7 +22,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(100);
 
 /// Returns the longest useful delay for `message`.
 ///
-/// The delay ends shortly after the message expires, because no other message may wait behind an expired message.
+/// The delay ends shortly after the message expires, so that an expired message does not keep other messages waiting.
 #[must_use]
 pub fn longest_delay(message: &Message) -> Duration {
     match message.headers().expiration {
@@ -80,7 +80,7 @@ impl Attempts {
 
     /// Returns whether the message has already had a conversion failure.
     ///
-    /// Only the first conversion failure does not count towards the redelivery limit.
+    /// A message's first conversion failure does not count towards the redelivery limit, but every later conversion failure does.
     #[must_use]
     pub fn has_failed_conversion(&self) -> bool {
         self.has_failed_conversion
@@ -135,7 +135,7 @@ impl Attempts {
 }
 
 impl RedeliveryPolicy {
-    /// Returns `cause` with the listener and the dead-letter queue of this policy's consumer filled in.
+    /// Returns a copy of `cause` that names this policy's listener and dead-letter queue.
     #[must_use]
     pub fn attribute(&self, cause: &Cause) -> Cause {
         Cause {
@@ -163,7 +163,7 @@ impl RedeliveryPolicy {
             RetryScope::Consumer => true,
             _ if is_grouped => false,
             RetryScope::Exclusive => true,
-            // A postponed message often waits for a message that is behind it in the queue.
+            // A handler often postpones a message until a later message in the same queue has been handled. Blocking the consumer would keep that later message from arriving.
             RetryScope::GroupOrConsumer => self.is_blocking_chosen || cause != CauseKind::Postponed,
             RetryScope::Group => self.is_blocking_chosen || cause == CauseKind::Overtaken,
         }
@@ -177,7 +177,7 @@ impl RedeliveryPolicy {
 
     /// Returns the policy that determines the retry delays of one message.
     ///
-    /// A listener that continues while a message waits will try its whole backlog during an outage. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff, unless `delay` or `backoff_multiplier` is set.
+    /// Some listeners continue with other messages while a failed message waits. If a service that the handler needs is down, every message in such a listener's backlog fails in turn. ActiveMQ's default retries last only six seconds, so the whole backlog would be dead-lettered. Such a listener therefore gets the default exponential backoff, unless `delay` or `backoff_multiplier` is set.
     #[must_use]
     pub fn for_message(&self, is_grouped: bool) -> Cow<'_, Self> {
         if self.scope == RetryScope::Consumer || self.blocks_consumer(CauseKind::Failure, is_grouped) {

@@ -8,7 +8,7 @@ const MAX_HOST_BYTES: usize = 253;
 
 /// Splits a URL into its address and its options.
 ///
-/// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` have options of their own, which belong to the address.
+/// The agent in `discovery:(AGENT)` and the brokers in `failover:(URL,URL)` can have options of their own. Options inside the parentheses count as part of the address.
 #[must_use]
 pub fn split_options(url: &str) -> (&str, &str) {
     let nested_end = if is_discovery(url) { url.find(')') } else { failover_list(url).map(|list| list.end) };

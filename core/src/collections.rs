@@ -13,7 +13,7 @@ use std::ops::{Deref, DerefMut};
 
 use indexmap::{Equivalent, IndexMap, IndexSet};
 
-/// The number of entries for which a collection may always keep room.
+/// The capacity, in entries, that a collection may keep even if it is empty.
 const IDLE_CAPACITY: usize = 16;
 
 /// Returns the capacity to which a mostly empty collection should shrink.

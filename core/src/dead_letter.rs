@@ -1,6 +1,8 @@
 //! Builds and reads dead letters.
 //!
 //! A *dead letter* is the copy of a failed message that goes to a dead-letter queue, with properties that describe the failure. The broker and every provider use this module, so a dead letter looks the same everywhere.
+//!
+//! An operator can have dead letters processed again. In this module, a *retry* is one such operation. Each retry has an id, and can make several attempts at the same dead letter.
 
 use std::str::FromStr;
 
@@ -38,14 +40,14 @@ pub const CLIENT_ID: &str = "dlqClientId";
 const CONSUMER_GROUP: &str = "dlqConsumerGroup";
 /// Name of the property that holds the time of the failure, in milliseconds since the Unix epoch.
 pub const TIME: &str = "dlqTime";
-/// Name of the property that distinguishes a dead letter from a copy of it.
+/// Name of the property that holds the name of the dead-letter queue for which a dead letter was created.
 ///
-/// It is needed on brokers where other tools copy a message's headers.
+/// On some brokers, other tools copy a dead letter's headers to messages in other queues. Such a message looks like a dead letter, but it is not in the queue that this property names.
 pub const QUEUE: &str = "dlqQueue";
 const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
-/// Name of the property that holds the id of the latest retry in which a dead letter has failed again.
+/// Name of the property that holds the id of the latest retry operation that failed to process a dead letter.
 const RETRY: &str = "dlqRetry";
-/// Name of the property that holds the number of failures in the latest retry of a dead letter.
+/// Name of the property that holds the number of failed attempts during the retry operation that `RETRY` identifies.
 ///
 /// `JMSXDeliveryCount` cannot hold this number, because a send removes that property.
 const ATTEMPTS: &str = "dlqAttempts";
@@ -97,7 +99,7 @@ impl Subscriber {
 /// Checks a dead-letter queue that a consumer has named.
 ///
 /// # Errors
-/// Fails unless `queue` is a single queue that outlasts the consumer.
+/// Fails unless `queue` is a single queue that is not temporary.
 pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
     if queue.kind() == DestinationKind::Queue && queue.is_physical() {
         return Ok(());
@@ -106,7 +108,9 @@ pub fn check_queue(queue: &Destination) -> Result<(), ProviderError> {
     Err(ProviderError::InvalidDestination { destination: queue.to_string(), reason })
 }
 
-/// Returns whether `message` is a dead letter that has failed again in its dead-letter queue `source`, and goes back to the same queue.
+/// Returns whether dead-lettering `message` would put it back into `source`, the queue that it was received from.
+///
+/// This happens if `message` is already a dead letter, and `cause` names `source` as the dead-letter queue.
 #[must_use]
 pub fn is_returning(message: &Message, source: &Destination, cause: &Cause) -> bool {
     cause.dead_letter_queue.as_deref() == Some(source) && message.original_destination().is_some()
@@ -127,7 +131,7 @@ pub fn build(
     let expiration = letter.headers_mut().expiration.take();
 
     if !is_returning(message, source, cause) {
-        // A dead letter that was resent still describes its previous failure.
+        // The message may be an earlier dead letter that was resent. Remove the description of that earlier failure.
         remove_failure(&mut letter);
         set_origin(&mut letter, source, message.native_record());
     }
@@ -147,7 +151,7 @@ pub fn build(
     letter
 }
 
-/// Records that `letter` has failed `failures` times in the retry with the id `retry`.
+/// Records that the retry operation with the id `retry` has made `failures` failed attempts to process `letter`.
 ///
 /// The recorded origin of the dead letter does not change.
 pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u32, now: Timestamp) {
@@ -158,12 +162,12 @@ pub fn record_retry(letter: &mut Message, retry: &str, cause: &str, failures: u3
 
 /// Prepares `letter` to be sent back, intact, to the dead-letter queue that it was read from.
 pub fn prepare_return(letter: &mut Message) {
-    // ActiveMQ leaves the send instructions in the dead letters that it makes itself.
+    // A dead letter that ActiveMQ has created keeps properties such as its original delay. Remove them, so that the broker does not act on them a second time.
     remove_send_instructions(letter);
     letter.mark_returning();
 }
 
-/// Returns whether `letter` has [failed again](record_retry) in the retry with the id `retry`.
+/// Returns whether `letter` has [failed again](record_retry) during the retry operation with the id `retry`.
 #[must_use]
 pub fn is_from(letter: &Message, retry: &str) -> bool {
     text(letter, RETRY) == Some(retry)
@@ -206,14 +210,16 @@ fn failure_properties() -> impl Iterator<Item = &'static str> {
     failure.into_iter().chain(consumer).chain(position).chain(ORIGINAL_EXPIRATION)
 }
 
-/// Restores the original message from `letter`, in the form in which its consumer received it from `origin`. The restored message never expires.
+/// Turns the dead letter `letter` back into the message that failed.
+///
+/// The result looks like the message that the consumer originally received from `origin`, except that it never expires.
 #[must_use]
 pub fn restore(letter: &Message, origin: &Destination) -> Message {
     let mut message = letter.clone();
     remove_failure(&mut message);
     message.properties_mut_unchecked().remove(GROUP_FIRST);
     if text(letter, RETRY).is_some() {
-        // The service has sent this dead letter itself, so a broker may have replaced the original sender's user name with the service's user name.
+        // After a failed retry, this service sent the dead letter back to its queue. The broker may then have replaced the original sender's user name with the service's user name.
         message.properties_mut_unchecked().remove("JMSXUserID");
     }
 
@@ -248,7 +254,7 @@ fn original_record(letter: &Message, copy: &NativeRecord) -> Option<NativeRecord
     Some(record)
 }
 
-/// Returns why `letter` has failed.
+/// Returns the error message that is recorded in `letter`.
 #[must_use]
 pub fn cause(letter: &Message) -> &str {
     text(letter, CAUSE).unwrap_or("no cause recorded")
@@ -260,13 +266,13 @@ pub fn cause_group(letter: &Message) -> String {
     mask_ids(cause(letter))
 }
 
-/// Returns when `letter` has failed, if that was recorded.
+/// Returns the time of the failure, if `letter` records it.
 #[must_use]
 pub fn failed_at(letter: &Message) -> Option<Timestamp> {
     number(letter, TIME).map(Timestamp)
 }
 
-/// Returns how often `letter` has failed before it was given up, if that was recorded.
+/// Returns the number of failed attempts, if `letter` records it.
 #[must_use]
 pub fn attempts(letter: &Message) -> Option<u32> {
     number(letter, ATTEMPTS).or_else(|| number(letter, DELIVERY_COUNT))

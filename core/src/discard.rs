@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tracing::Level;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of destinations that each reason may log in one interval.
+/// The maximum number of destinations that are logged for each discard reason in one interval.
 const MAX_LINES_PER_INTERVAL: usize = 100;
 
 macro_rules! discard_reasons {
@@ -91,7 +91,7 @@ impl DiscardReason {
 
     /// Counts `count` messages that were discarded from `destination`, and logs them with the target `corriere::discard`.
     ///
-    /// Each reason logs a destination at most once per minute.
+    /// Each combination of a reason and a destination is logged at most once per minute.
     pub fn record(self, destination: impl Display, count: u64) {
         self.count(count);
         let (reason, level, explanation) = self.describe();
@@ -125,7 +125,7 @@ impl Display for DiscardReason {
     }
 }
 
-/// The destinations that one reason has logged in the current interval.
+/// The destinations that have been logged for one discard reason in the current interval.
 struct LogLimit {
     interval_end: Option<Instant>,
     logged: Vec<String>,

@@ -114,9 +114,9 @@ pub struct MessageId {
 impl MessageId {
     /// The bit in a session number that marks a resend.
     ///
-    /// The bits below it hold the salt, except for the low 32 bits, which hold the session number of the first send. Clients count their sessions from 1, so a real session number never reaches this bit.
+    /// In a marked session number, bits 0 to 31 hold the session number of the first send, and bits 32 to 61 hold the salt that was passed to `resend_id`. Clients count their sessions from 1, so a real session number is never large enough to set this bit.
     ///
-    /// The mark is part of the id rather than a property for two reasons. A sender whose ids the broker assigns cannot set the mark, and the mark cannot be copied to another message.
+    /// The mark is part of the id rather than a property for two reasons. First, a sender cannot forge the mark if the broker assigns that sender's ids. Second, the mark cannot be copied to another message.
     const RESEND_BIT: u64 = 1 << 62;
 
     /// Creates the id of a producer's send with the number `sequence`.

@@ -1,10 +1,10 @@
 //! Decides whether two deliveries are the same message. The inbox, the idempotent listener and sagas share this rule.
 //!
-//! Equal ids do not prove that two messages are the same. Stream processors, mirrors and shovels copy a message's headers to every message that they derive from it. If a message is skipped because it only looks like a duplicate, that message is lost. In case of doubt, two messages therefore count as different:
+//! Equal ids do not prove that two messages are the same. Stream processors and replication tools, such as RabbitMQ's shovels, copy a message's headers to every message that they derive from it. If a message is skipped because it only looks like a duplicate, that message is lost. In case of doubt, two messages therefore count as different:
 //!
-//! 1. An id counts only at the destination that it was written for ([`disown_if_copied`]).
-//! 2. An id counts only together with the ordering key and the body ([`of`]).
-//! 3. Each forward of a received message is a new message, unless the sender says otherwise ([`keep`]).
+//! 1. An id is valid only in the destination to which its message was originally sent ([`disown_if_copied`]).
+//! 2. Two messages with the same id must also have the same ordering key and the same body ([`of`]).
+//! 3. Forwarding a received message creates a new message, unless the sender asks to keep the message's identity ([`keep`]).
 
 use std::hash::Hasher;
 
@@ -81,12 +81,14 @@ pub fn renew_if_forwarded(message: &mut Message, target: &Destination) {
     }
 }
 
-/// Removes the ids from a received message if they were written for a destination with a different name.
+/// Removes the ids from a received message that was copied from another destination.
+///
+/// `written_for` names the destination to which the message was originally sent. The message counts as a copy if it has arrived at a destination with a different name.
 ///
 /// Returns `true` if the ids were removed. The provider must then give the message a new id. The application still sees the sender's `JMSMessageID`, because a reply needs that id.
 pub fn disown_if_copied(message: &mut Message, written_for: &str) -> bool {
     let here = message.headers().destination.as_ref().map(Destination::name);
-    // A dead letter still has the ids that were written for its source. It keeps them, because it is the same message when it is retried.
+    // A dead letter still has the ids from the destination in which it failed. Keep these ids, so that a retried dead letter is recognised as the same message.
     let is_own_letter =
         message.properties().get(dead_letter::QUEUE).is_some_and(|queue| queue.as_str() == here)
             && message.original_destination().is_some_and(|source| source.name() == written_for);
@@ -118,7 +120,7 @@ fn digest(message: &Message) -> u128 {
         Body::Bytes(body) => add(body.as_bytes()),
         Body::Object(body) => add(body.as_bytes()),
         Body::Map(map) => {
-            // Some brokers reorder the entries.
+            // Sort the entries, because some brokers reorder them.
             let mut entries = Vec::from_iter(map.iter());
             entries.sort_unstable_by_key(|(name, _)| *name);
             for (name, value) in entries {

@@ -41,7 +41,7 @@ fn similarity(mut name: &str, mut candidate: &str) -> f64 {
     }
 
     let similarity = strsim::jaro_winkler(name, candidate);
-    // A single typo is the best match, although it has a low similarity in a short name.
+    // Treat a single typo as the best match. In a short name, even one typo would otherwise result in a low similarity score.
     if name.len() > 2 && strsim::osa_distance(name, candidate) <= 1 {
         return 1.0 + similarity;
     }

@@ -22,7 +22,7 @@ const BACKOFF_JITTER_PERCENT: u8 = 10;
 ///
 /// The defaults match ActiveMQ: six redeliveries (seven deliveries in total), one second apart.
 ///
-/// A listener that continues with other messages while the failed message waits uses exponential backoff instead, unless `delay` or `backoff_multiplier` is set. The delay then starts at `initial_delay` and triples each time, up to five minutes.
+/// Some listeners continue with other messages while the failed message waits. Such a listener defaults to exponential backoff instead: the delay starts at `initial_delay` and triples each time, up to five minutes. Setting `delay` or `backoff_multiplier` replaces this default backoff.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct RedeliveryPolicy {
@@ -47,7 +47,7 @@ pub struct RedeliveryPolicy {
     ///
     /// In a listener, a message group always keeps its order, so this setting applies only to messages without a group.
     pub non_blocking: bool,
-    /// Determines which messages wait behind a failed message, and thus which order the consumer is guaranteed.
+    /// Determines which messages wait behind a failed message, and thus which ordering guarantee the consumer has.
     pub scope: RetryScope,
     /// Whether `non_blocking` was explicitly set to `false`.
     ///
@@ -86,7 +86,7 @@ pub enum DelayOrigin {
     Unset,
     /// An override has set `delay` or `backoff_multiplier`, possibly to its default.
     Chosen,
-    /// [`RedeliveryPolicy::with_default_backoff`] has made the delays grow.
+    /// The delays come from the default exponential backoff. See [`RedeliveryPolicy::with_default_backoff`].
     DefaultBackoff,
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use easy_ext::ext;
 use tokio::sync::watch;
 
-/// How often a task that depends on the wall clock checks whether that clock has been set.
+/// How often a task that depends on the wall clock checks whether that clock has been adjusted.
 const STEP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The smallest change of the wall clock that `Clock` follows. A smaller change may be a measurement error.
 const MIN_STEP_MILLIS: u64 = 5;
@@ -79,7 +79,7 @@ impl fmt::Display for Timestamp {
 pub struct Moment {
     /// The time of [`Clock::steady`].
     pub steady: Timestamp,
-    /// How far the wall clock is ahead of the steady time. It changes only when the wall clock is set.
+    /// How far the wall clock is ahead of the steady time. It changes only when the wall clock is adjusted.
     pub skew_millis: i64,
 }
 
@@ -107,7 +107,7 @@ impl Moment {
 }
 
 impl From<Timestamp> for Moment {
-    /// Creates a reading of a clock that has never been set.
+    /// Creates a reading in which the wall-clock time equals the steady time.
     fn from(steady: Timestamp) -> Self {
         Self { steady, skew_millis: 0 }
     }
@@ -247,9 +247,9 @@ pub impl Clock {
         }
     }
 
-    /// Returns how often this process has seen the machine's clock step by a second or more.
+    /// Returns how many times this process has seen the machine's clock jump by a second or more.
     fn system_steps() -> u64 {
-        // A step is noticed only by reading the clock.
+        // Read the clock first, because a jump is detected only when the clock is read.
         _ = Self::system().moment();
         SYSTEM.steps.load(Ordering::Relaxed)
     }
@@ -260,7 +260,7 @@ pub impl Clock {
         self.wait(Duration::from_hours(24), |now| until.since(now.steady)).await;
     }
 
-    /// Waits until the steady time reaches `until`, or the wall clock has been set after `since`. Cancel safe.
+    /// Waits until the steady time reaches `until`, or until the wall clock is adjusted after the reading `since`. Cancel safe.
     async fn sleep_until_steady_or_set(&self, until: Timestamp, since: Moment) {
         let remaining = |now: Moment| {
             if now.skew_millis == since.skew_millis { until.since(now.steady) } else { Duration::ZERO }
@@ -300,7 +300,7 @@ impl SystemClock {
         if steady > self.checked_at.load(Ordering::Relaxed) {
             self.checked_at.store(steady, Ordering::Relaxed);
             let known = self.skew_millis.load(Ordering::Relaxed);
-            // Read the wall clock between two readings of the steady time. Otherwise, a preempted thread would mistake its pause for a clock step.
+            // Read the wall clock between two readings of the steady time. Otherwise, a preempted thread would mistake its pause for a jump of the clock.
             let wall = milliseconds(wall());
             let after = milliseconds(self.origin + elapsed()).max(steady);
             self.follow(known, known.clamp(difference_millis(wall, after), difference_millis(wall, steady)));

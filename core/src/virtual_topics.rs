@@ -13,7 +13,7 @@ pub struct VirtualTopics {
     pub topics: DestinationPattern,
     /// The segments that precede the topic in the name of a consumer queue, such as `Consumer.*.`.
     pub prefix: String,
-    /// Whether a consumer queue gets only the messages that one of its consumers' selectors matches.
+    /// Whether a consumer queue gets only the messages that match the selector of at least one of its consumers.
     pub is_selector_aware: bool,
 }
 

@@ -28,7 +28,7 @@ const XMLNS_NAMESPACE: &str = "http://www.w3.org/2000/xmlns/";
 pub struct XmlError(String);
 
 fn invalid(reason: impl std::fmt::Display) -> XmlError {
-    // The reason can quote the document.
+    // Truncate the reason, because it can quote the untrusted document.
     XmlError(reason.to_string().chars().take(200).collect())
 }
 
@@ -101,7 +101,7 @@ impl<'a> Element<'a> {
             let attribute = attribute.map_err(invalid)?;
             let key = attribute.key.into_inner();
             let value = attribute.normalized_value(XmlVersion::Implicit1_0).map_err(invalid)?;
-            // quick-xml accepts attributes that no space separates.
+            // XML requires whitespace between attributes, but quick-xml does not check for it.
             let before = &tag[..key.as_ptr().addr() - tag.as_ptr().addr()];
             if !before.ends_with(is_space) || attribute.value.contains('<') || !is_text(&value) {
                 return Err(invalid(format!("attribute `{key}` is malformed")));

@@ -26,8 +26,7 @@ pub trait RunningOutbox: Send + Sync {
     /// Returns whether the outbox is running and publishes to the broker of `factory`.
     fn publishes_to(&self, factory: &ConnectionFactory) -> bool;
 
-    /// Deletes the scheduled message `id` from the outbox, and returns whether it was there. When the future
-    /// completes, the message has either reached the broker already or will never reach it.
+    /// Deletes the scheduled message `id` from the outbox, and returns whether it was there. After the future has completed, the outbox will not publish the message. However, it may have published the message before.
     fn withdraw<'a>(&'a self, destination: &'a Destination, id: &'a str) -> Withdrawal<'a>;
 
     /// Returns up to `limit` messages that are scheduled for `destination`, starting with the earliest. The outbox keeps scheduled messages itself when the broker has no scheduler.

@@ -1,8 +1,8 @@
 //! Distinguishes a dead connection from a connection that is still waiting for its statement.
 //!
-//! A database server does not notice a closed socket while a statement is running or waiting for a lock. If a pool replaced such a connection, the server would gain another session each time that a caller gives up. The statement cannot be cancelled either, because the driver has no cancel request and a pooler hides which session runs the statement. The connection therefore keeps its place in the pool until it answers.
+//! A database server does not notice a closed socket while a statement is running or waiting for a lock. If the pool closed such a connection and opened a new one, the old session would stay on the server. Each caller that gives up would then add another session. The statement cannot be cancelled either, because the driver has no cancel request and a connection pooler such as PgBouncer hides which session runs the statement. The connection therefore keeps its place in the pool until it answers.
 //!
-//! A dead connection never answers, so the pool asks the server which statements are running. This is called an *inquiry*. A silent connection loses its place if no running statement is old enough to belong to it. The connection also loses its place after a failover. Each statement is matched to only one connection, so that an unrelated long query cannot keep a whole pool of dead connections in place.
+//! A dead connection never answers, so the pool asks the server which statements are running. This is called an *inquiry*. Suppose that a connection has been silent for a minute, but the oldest running statement began two seconds ago. None of the statements can belong to that connection, so the connection loses its place in the pool. The connection also loses its place after a failover. Each statement is matched to only one connection, so that an unrelated long query cannot keep a whole pool of dead connections in place.
 
 use std::fmt;
 use std::pin::Pin;
@@ -46,7 +46,7 @@ pub struct ServerActivity {
     inquire: Box<dyn Fn() -> Inquiry + Send + Sync>,
     /// The result of the latest inquiry. The lock is held during an inquiry, so that inquiries never need more than one connection.
     last_inquiry: Mutex<Option<InquiryResult>>,
-    /// The cutoff for waiting. Nobody waits for a connection that was already open at this time.
+    /// The time that was passed to `give_up_connections`. The pools stop waiting for all connections that were already open at this time.
     given_up_at: watch::Sender<Option<Instant>>,
 }
 
@@ -66,7 +66,7 @@ impl InquiryResult {
         let Some(ages) = &mut self.unmatched_ages else { return true };
         let Some(min_age) = self.asked_at.checked_duration_since(begun_by) else { return true };
 
-        // The older statements are left to the connections that have been silent for longer.
+        // Match the youngest statement that is old enough. This leaves the older statements for the connections that have been silent for longer.
         let Some(index) = ages.iter().position(|age| *age >= min_age) else { return false };
         ages.remove(index);
         true
@@ -94,7 +94,7 @@ impl ServerActivity {
 
                 let rows = match rows {
                     Ok(rows) => rows,
-                    // If the server hides its sessions, dead connections must still be replaced.
+                    // The server refuses to list its sessions. Assume that no statement is running, so that dead connections are still replaced.
                     Err(error) if is_refusal(&error) => Vec::new(),
                     Err(_) => return None,
                 };
@@ -143,7 +143,7 @@ impl ServerActivity {
         }
     }
 
-    /// Ends the waits for the connections that were open at `time`.
+    /// Stops waiting for an answer from any connection that was already open at `time`.
     pub fn give_up_connections(&self, time: Instant) {
         self.given_up_at.send_replace(Some(time));
     }

@@ -84,7 +84,7 @@ impl DataSource {
             .flatten()
             .any(|part| part.contains('@'))
         {
-            // A part of the password was parsed as the host or the path, which appear in error messages.
+            // An unescaped character has made the parser read a part of the password as the host or the path. Refuse the URL, because the host and the path appear in error messages.
             return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
         } else {
             let adapted = adapt(dialect, &Vec::from_iter(parsed.query_pairs().into_owned()))?;
@@ -241,7 +241,7 @@ impl DataSource {
         DB::Connection::connect(self.current_options().database_url.as_str()).await
     }
 
-    /// Restricts a SQLite file that the driver has just created to its owner.
+    /// Makes a SQLite file that the driver has just created accessible only to the file's owner.
     ///
     /// Call this method before the first statement, because SQLite gives the write-ahead log the same permissions as the database file.
     fn protect_new_file(&self) {
@@ -308,7 +308,7 @@ impl DataSource {
             });
         }
 
-        // A pool calls this hook only for a connection that is not new.
+        // A pool calls `before_acquire` only when it reuses a connection, not when it opens a new connection.
         if self.is_suspending {
             options = options.test_before_acquire(false).before_acquire(|_, _| {
                 Box::pin(async {

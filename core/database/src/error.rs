@@ -94,7 +94,7 @@ pub fn is_shutdown(error: &sqlx::Error) -> bool {
         || error.message().contains("Server shutdown in progress")
 }
 
-/// Returns whether `error` may go away by waiting. This is the case if the server is unreachable, has no free connection or is read-only.
+/// Returns whether `error` may be temporary. This is the case if the server is unreachable, has no free connection or is read-only.
 #[must_use]
 pub fn is_unavailable(error: &sqlx::Error) -> bool {
     /// The messages with which MySQL, MariaDB and PgBouncer report that they have no free connection.
@@ -102,12 +102,12 @@ pub fn is_unavailable(error: &sqlx::Error) -> bool {
     /// The messages are compared because the error codes are too general.
     const FULL: [&str; 3] = ["Too many connections", "max_user_connections", "no more connections allowed"];
     match error {
-        // These kinds mean a certificate that is missing, unreadable or rejected.
+        // These error kinds mean that a certificate is missing, unreadable or rejected. Waiting would not help.
         sqlx::Error::Io(error) => !matches!(
             error.kind(),
             ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::InvalidData
         ),
-        // A proxy that closes the connection makes the driver misread the answer to its request for TLS.
+        // If a proxy closes the connection while the driver is requesting TLS, the driver reports a protocol error instead of an I/O error.
         sqlx::Error::Protocol(text) => text.contains("SSLRequest: 0x00"),
         sqlx::Error::Database(refusal) => {
             let is_full = refusal.code().as_deref() == Some("53300")

@@ -11,7 +11,7 @@ use crate::internal::DialectInternals;
 /// The default PostgreSQL schema for Corriere's tables.
 ///
 /// A data source's `schema` setting or the URL option `postgres.schema` can name a different schema.
-// The name is not `corriere`, because that is a likely name for a database user. The default `search_path` puts a schema with the user's name before `public`.
+// The name is not `corriere`, because that is a likely name for a database user. The default `search_path` puts a schema with the user's name before `public`, so that user's own tables would be created in Corriere's schema.
 pub const DEFAULT_SCHEMA: &str = "corriere_queues";
 
 const MAX_SCHEMA_BYTES: usize = 63;

@@ -86,7 +86,7 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         &self.runtime
     }
 
-    /// Waits until the pool has room for another user. Callers are served in order.
+    /// Waits until the pool has room for another caller. Callers are served in order.
     pub async fn reserve(&self) -> Reservation<'_, C> {
         let permit = self.permits.acquire().await.expect("the semaphore is never closed");
         Reservation { pool: self, _permit: permit, is_busy: false }
@@ -98,7 +98,7 @@ impl<C: Connection + 'static> ConnectionPool<C> {
         self.state.lock().busy == 0
     }
 
-    /// Drops the unused connections. After an outage they are broken, or lead to a former primary.
+    /// Drops the unused connections. After an outage they are broken, or connected to a server that is no longer the primary.
     pub fn drop_idle(&self) {
         self.state.lock().idle.clear();
     }
@@ -194,7 +194,7 @@ impl<'a, C: Connection + 'static> Reservation<'a, C> {
 
     /// Takes the most recently used idle connection.
     ///
-    /// If no connection is idle, this method waits up to `patience` while another connection is busy. It waits without a limit while abandoned connections leave no room for a new connection.
+    /// If no connection is idle but another connection is busy, this method waits up to `patience` for that connection. If abandoned connections leave no room for a new connection, the wait has no time limit.
     async fn take_idle(&mut self, patience: Duration) -> Option<Idle<C>> {
         let deadline = Instant::now() + patience;
         loop {
@@ -252,7 +252,7 @@ impl<C: Connection + 'static> PooledConnection<'_, C> {
         self.opened_at
     }
 
-    /// If this connection has just replaced a connection that did not answer a ping, returns the time at which that ping was sent.
+    /// Returns the time of the unanswered ping, if this connection was just opened to replace a connection that did not answer a ping.
     #[must_use]
     pub fn replaces_silent(&self) -> Option<Instant> {
         self.silent_since

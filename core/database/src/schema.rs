@@ -1,8 +1,8 @@
 //! Versioned schema migrations.
 //!
-//! The table `corriere_schema` has two rows for each component. One row holds the component's schema version. The other row holds the oldest version whose programs can still use the schema. A program accepts any newer schema that is still compatible with the program's own version. A release can therefore run alongside its predecessor, and can be rolled back.
+//! The table `corriere_schema` has two rows for each component. One row holds the component's schema version. The other row holds the oldest compatible version. For example, if the rows hold 5 and 4, a program that was built for version 4 can still use the tables. A program accepts any newer schema that is still compatible with the program's own version. A release can therefore run alongside its predecessor, and can be rolled back.
 //!
-//! A copy of a database may have Corriere's tables without any of their rows. In an application's schema on PostgreSQL, `corriere_schema` is therefore a view of constants, because every dump includes the view. In all other cases, the migrations run again on the copy and skip the objects that already exist.
+//! A schema-only copy of a database has Corriere's tables but none of their rows, so it would lose these versions. In an application's schema on PostgreSQL, `corriere_schema` is therefore a view that returns the versions as constants. Every dump includes the definition of that view. In all other cases, the migrations run again on the copy and skip the objects that already exist.
 
 use sqlx::{AnyConnection, AssertSqlSafe, Connection, Executor, SqlSafeStr, SqlStr};
 
@@ -57,13 +57,13 @@ pub struct Schema<'a> {
     ///
     /// Never change a released version. Append a new version instead, even if only the encoding of a column changes.
     ///
-    /// The first versions in the list can be empty. Existing tables of such a version are refused, and the next version creates the tables from scratch.
+    /// The first versions in the list can be empty, which marks them as no longer supported. A database whose tables have such a version is refused. In a new database, the first non-empty version creates the tables from scratch.
     pub versions: &'a [&'a [&'a str]],
     /// The current functions and views on PostgreSQL, which each upgrade installs again.
     ///
     /// To change a routine, edit it in place and append a version, which may be empty. The new version ensures that an older program never replaces the routines.
     pub routines: &'a [&'a str],
-    /// The oldest version whose programs can use the latest schema. Raise it only when a migration removes something.
+    /// The oldest compatible version. A program that was built for this version can still use the latest schema. Raise the number only when a migration removes something.
     pub oldest_compatible: usize,
 }
 
@@ -103,7 +103,7 @@ impl Schema<'_> {
         namespace.sql(&format!("SELECT {}, {}", version_of(self.component), version_of(&self.oldest_key())))
     }
 
-    /// Returns whether the database lacks a version that can be applied.
+    /// Returns whether the schema in the database is out of date and can be migrated.
     #[must_use]
     pub fn needs_upgrade(&self, (version, _): Installed) -> bool {
         let version = version.unwrap_or(0) as usize;

@@ -7,7 +7,7 @@ const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, s
     ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
 const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
     tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
-/// The options that only tune another client. They come from `libpq` and from the URLs of hosted services.
+/// The tuning options of other PostgreSQL clients. They come from `libpq` and from the URLs of hosted services.
 const POSTGRES_TUNING: &str = "connect_timeout, keepalives, keepalives_idle, keepalives_interval, keepalives_count, \
     tcp_user_timeout, fallback_application_name, client_encoding, load_balance_hosts, sslcompression, sslsni, \
     sslnegotiation, uselibpqcompat, pgbouncer, connection_limit, pool_timeout, supa";
@@ -50,7 +50,7 @@ pub(crate) fn adapt(dialect: Dialect, given: &[(String, String)]) -> Result<Adap
                 return Err(SqlError::InvalidUrl(format!("option `{name}` cannot be honoured; {remedy}")));
             }
             OptionAction::Unknown => {
-                // The name could be the rest of a password that contains `&`.
+                // If the password contains an unescaped `&`, the rest of the password looks like an option name. The error therefore identifies any option after `password` by its position.
                 let may_be_secret = given[..index].iter().any(|(name, _)| name == "password");
                 let option =
                     if may_be_secret { format!("number {}", index + 1) } else { format!("`{name}`") };
@@ -84,7 +84,7 @@ fn action_for(dialect: Dialect, name: &str, value: &str) -> OptionAction {
         ("channel_binding", "require") | ("sslrootcert", "system") | ("ssl", "true") => {
             OptionAction::VerifyServer
         }
-        // These values ask for what happens anyway.
+        // These values ask for the behaviour that the connection has anyway, so the options can be ignored.
         ("channel_binding" | "gssencmode", "prefer" | "disable")
         | ("target_session_attrs", "any" | "read-write" | "primary")
         | ("ssl_min_protocol_version", "TLSv1" | "TLSv1.1" | "TLSv1.2")

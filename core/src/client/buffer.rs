@@ -31,7 +31,7 @@ pub(super) struct Sink {
     ///
     /// The buffer of a closed consumer lives until the consumer's messages are settled (acknowledged or released). Until then, the broker can still revoke these messages.
     closed: Mutex<Vec<(SubscriptionId, Weak<Buffer>)>>,
-    /// The highest delivery number before the latest [`Event::Interrupted`].
+    /// The highest delivery number that was received before the latest [`Event::Interrupted`].
     last_stale_number: AtomicU64,
     /// Notified when the broker has taken messages back.
     losses: Notify,
@@ -243,11 +243,11 @@ const PREFETCH_OVERRIDDEN: u64 = 1 << 32;
 #[derive(Debug, Default)]
 struct BufferState {
     queue: VecDeque<Dispatch>,
-    /// The number of times that the buffer has been recalled. See [`Dispatch::epoch`].
+    /// The number of times that the provider has taken back the prefetched messages. See [`Dispatch::epoch`].
     epoch: u32,
     /// Whether the provider has sent the last message to this queue browser.
     is_complete: bool,
-    /// Whether messages that wait for a retry have filled the listener's window. See [`Event::RetryWindowChanged`].
+    /// Whether messages that wait for a retry have filled the listener's prefetch window. See [`Event::RetryWindowChanged`].
     is_full_of_retries: bool,
     /// Whether the provider is holding messages back, so that a message that may have caused a crash can run alone. See [`Event::IsolationChanged`].
     is_isolating: bool,

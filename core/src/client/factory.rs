@@ -62,7 +62,7 @@ pub struct ConnectionFactory {
     connections: Arc<Mutex<Vec<Weak<dyn TrackedConnection>>>>,
 }
 
-/// The view that a factory has of a connection that it has opened.
+/// The interface through which a factory checks the connections that it has opened.
 pub(super) trait TrackedConnection: Send + Sync {
     /// Returns whether the connection is open, and its broker answers.
     fn is_working(&self) -> bool;
@@ -338,7 +338,7 @@ where
 
     /// Returns a separate factory for each known broker.
     ///
-    /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that they have announced. The returned factories inherit this factory's options, but do not retry or fail over.
+    /// The known brokers are the [`broker_urls`](Self::broker_urls) and any further brokers that those brokers have announced. The returned factories inherit this factory's options, but do not retry or fail over.
     fn broker_factories(&self) -> Vec<Self> {
         let Some(failover) = &self.url.failover else { return vec![self.clone()] };
         let brokers = failover.usable_brokers(&self.connect_options());
@@ -369,7 +369,9 @@ where
         Self { url: Arc::new(url), ..self }
     }
 
-    /// Returns a factory that never fails over to a broker that another broker has announced, unless the URL has `updateURIsSupported=true`.
+    /// Returns a factory that fails over only to the brokers in its URL.
+    ///
+    /// Brokers can announce further brokers to their clients. The returned factory uses these announcements only if the URL has `updateURIsSupported=true`.
     fn ignoring_broker_lists(self) -> Self {
         let Some(failover) = &self.url.failover else { return self };
         let failover = Some(failover.ignoring_lists_by_default());
@@ -435,7 +437,7 @@ where
     /// Applies [`Provider::check_cursor`].
     ///
     /// # Errors
-    /// Returns the reason if the broker or the kind of subscription cannot have the cursor.
+    /// Returns the reason if the broker or the kind of subscription does not support the cursor.
     fn check_cursor(
         &self,
         destination: &Destination,

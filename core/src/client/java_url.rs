@@ -1,6 +1,6 @@
 //! Accepts a connection URL that was copied unchanged from a Java service.
 //!
-//! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An option that affects a guarantee or security is refused, unless its value matches what this client does anyway.
+//! Options that only tune ActiveMQ's Java client are dropped, and a single warning lists them. An option that affects security or a guarantee is accepted only if its value matches what this client does anyway.
 
 use crate::broker_url::{failover_list, is_openwire, split_options};
 use crate::error::UrlError;
@@ -26,7 +26,7 @@ const TUNING: &[(&str, &str)] = &[
          tightEncodingEnabled version",
     ),
     (
-        // This client waits for every persistent send whatever `useAsyncSend` says, and deserializes no Java objects.
+        // `useAsyncSend` can be ignored, because this client always waits for a persistent send. The options for trusted packages can be ignored, because this client never deserializes Java objects.
         "jms.",
         "alwaysSessionAsync auditDepth auditMaximumProducerNumber checkForDuplicates clientIDPrefix connectionIDPrefix \
          connectResponseTimeout consumerFailoverRedeliveryWaitPeriod copyMessageOnSend disableTimeStampsByDefault \
@@ -38,7 +38,7 @@ const TUNING: &[(&str, &str)] = &[
     ("jms.redeliveryPolicy.", "preDispatchCheck"),
 ];
 
-/// An option that changes a guarantee or security.
+/// An option that affects security or a guarantee.
 struct GuaranteeOption {
     name: &'static str,
     /// The value of the option that matches what this client does, if there is one.
@@ -107,7 +107,7 @@ pub(super) struct Translation {
 }
 
 impl Translation {
-    /// Removes the Java-only options from `url`. Only OpenWire URLs lose options. `url` must not have credentials before a host.
+    /// Removes the Java-only options from `url`. Options are removed only from OpenWire URLs. `url` must not have credentials before a host.
     pub(super) fn of(url: &str) -> Result<Self, UrlError> {
         let (address, query) = split_options(url);
         if address.starts_with("(tcp://") {
@@ -143,13 +143,13 @@ impl Translation {
 
         let mut kept = Vec::new();
         for option in options {
-            // The URL may have been copied from XML.
+            // The URL may have been copied from XML, where `&` is written as `&amp;`.
             let option = option.strip_prefix("amp;").unwrap_or(option);
             let (name, value) = option.split_once('=').unwrap_or((option, ""));
             let bare = TRANSPORT_PREFIXES.iter().fold(name, |name, prefix| name.trim_start_matches(prefix));
 
             if let Some((option, expected)) = artemis_option(name) {
-                // Artemis also separates options with semicolons, and the next one could be a password.
+                // Artemis also separates options with semicolons. Quote the value only up to the first semicolon, because the next option could be a password.
                 let value = value.split(';').next().unwrap_or_default().to_owned();
                 return Err(UrlOptionError::Value { url: self.url.clone(), option, value, expected });
             }

@@ -119,7 +119,7 @@ const OPTIONS: &[UrlOption<Options>] = &[
         name: "jms.sendTimeout",
         set: |options, value| {
             let timeout = milliseconds(value)?;
-            // As in ActiveMQ, zero leaves the timeout to the broker.
+            // As in ActiveMQ, zero means that the broker chooses the timeout.
             options.send_timeout = (!timeout.is_zero()).then_some(timeout);
             Ok(())
         },
@@ -128,7 +128,7 @@ const OPTIONS: &[UrlOption<Options>] = &[
         name: "jms.closeTimeout",
         set: |options, value| {
             let timeout = milliseconds(value)?;
-            // As in ActiveMQ, zero waits indefinitely.
+            // As in ActiveMQ, zero means that there is no timeout.
             options.close_timeout = Some(if timeout.is_zero() { Duration::MAX } else { timeout });
             Ok(())
         },

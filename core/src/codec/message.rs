@@ -35,7 +35,7 @@ impl Summary {
     pub fn read(fields: &mut FieldReader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             priority: match fields.u8()? {
-                // The format does not record whether the sender has chosen the default level. Most senders have not.
+                // The format does not distinguish an unset priority from a priority that was explicitly set to the default level. Assume that it was unset, which is more common.
                 level if level == Priority::default().level() => Priority::default(),
                 level => Priority::new(level).map_err(|_| "priority is greater than 9")?,
             },

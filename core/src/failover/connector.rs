@@ -31,7 +31,7 @@ impl Connector {
         Ok(Self { url, options })
     }
 
-    /// Takes note of the brokers that the broker `sender` has listed.
+    /// Records the list of brokers that the broker `sender` has announced. These are called *learned* brokers.
     pub(super) fn learn(&self, sender: &str, urls: &str) {
         self.url.learn(sender, urls, &self.options);
     }
@@ -81,7 +81,7 @@ impl Connector {
 
     async fn retry(&self, limit: Option<u32>, failed: Option<&str>) -> Result<(Link, Inbox), ProviderError> {
         let mut attempts = 0_u32;
-        // If a token has just expired, the password source may return a renewed token a moment later. A fixed password that was rejected stays wrong.
+        // A rejected login normally ends the retries, because a fixed password stays wrong. A reconnect with a password source keeps trying, because the source may soon replace a token that has just expired.
         let may_be_renewed = failed.is_some() && self.options.password_source.is_some();
 
         loop {
@@ -89,10 +89,10 @@ impl Connector {
             for broker in self.candidates(failed) {
                 match Link::open(&self.url, &broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
-                    // An error from a learned broker never ends the retries. Only a configured broker can end them.
+                    // Only an error from a broker in the URL can end the retries. An error from a learned broker never ends them.
                     Err(error) if !self.url.brokers.contains(&broker) => errors.push(error.to_string()),
                     Err(error @ ProviderError::Security { .. }) if !may_be_renewed => return Err(error),
-                    // During a reconnect, the holder of the client id is usually the failed link.
+                    // This error is final only for the initial connection. During a reconnect, it usually means that the broker still has this client's own failed connection open.
                     Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
                         return Err(error);
                     }

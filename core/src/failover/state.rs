@@ -105,7 +105,7 @@ impl State {
                 }));
                 command = Command::Rollback { transaction: transaction.clone(), cause: None };
             }
-            // The current broker may not know an interrupted transaction.
+            // The current broker may not know a transaction that a connection failure has interrupted. Report such a rollback as successful, whatever the broker answers.
             Command::Rollback { transaction, .. } => {
                 fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE);
             }
@@ -310,7 +310,7 @@ impl State {
         self.resolve(|entry| {
             let limit = match &entry.command {
                 Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
-                // A transaction expires through its sends, which report the timeout to the application.
+                // `Begin` never times out. The transaction's sends time out instead, and report the timeout to the application.
                 Command::Begin { .. } => return None,
                 // A session ignores the result of opening its internal producer, and uses the producer for all later sends. The command must therefore stay in the log.
                 Command::OpenProducer { destination: None, .. } => {
@@ -340,7 +340,7 @@ impl State {
             let mut grant = None;
             match &mut command {
                 Command::OpenSubscription(subscribe) => grant = self.subscriptions.restore(subscribe),
-                // The destination may be temporary and belong to a client that has not reconnected yet.
+                // Reopen the producer without its destination. The destination may not exist at the moment, because it may be a temporary destination of a client that has not reconnected yet.
                 Command::OpenProducer { destination, .. } if !entry.is_pending() => *destination = None,
                 _ => {}
             }

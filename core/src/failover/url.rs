@@ -11,7 +11,7 @@ use crate::provider::{ConnectOptions, Password, Provider, ProviderError, provide
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 
 pub(crate) const SCHEME: &str = "failover";
-/// The maximum number of entries that are read from a broker's list.
+/// The maximum number of entries that are read from the list of brokers that a broker announces.
 const MAX_LEARNED_BROKERS: usize = 64;
 
 /// A parsed `failover:` URL.
@@ -97,7 +97,7 @@ const OPTIONS: &[UrlOption<FailoverUrl>] = &[
     UrlOption {
         name: "timeout",
         set: |url, value| {
-            // As in ActiveMQ, zero also waits indefinitely.
+            // As in ActiveMQ, zero also means that there is no timeout.
             url.timeout =
                 limit(value)?.filter(|time| *time > 0).map(|time| Duration::from_millis(time.into()));
             Ok(())
@@ -242,7 +242,7 @@ impl FailoverUrl {
         self.accepts_updates == Some(true) || options.trusts_unlisted(learned)
     }
 
-    /// Returns the configured brokers, and the learned brokers to which a connection may present `options`.
+    /// Returns the configured brokers, and the learned brokers that can be trusted with the credentials in `options`.
     pub(crate) fn usable_brokers(&self, options: &ConnectOptions) -> Vec<String> {
         let mut brokers = self.brokers.clone();
         brokers.extend(self.learned.lock().iter().filter(|broker| self.trusts(broker, options)).cloned());

@@ -67,7 +67,7 @@ pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
 ///
 /// The broker drops a message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
-/// Name of the string property that makes a message replace an earlier message with the same value.
+/// Name of the string property that makes a message replace an earlier message that has the same value in this property.
 ///
 /// The earlier message is replaced if it is still waiting in the queue, whether or not it is delayed.
 pub const REPLACE_KEY: &str = "corriereReplaceKey";
@@ -83,7 +83,7 @@ pub const BRIDGE_MESSAGE_ID: &str = "bridgeMessageId";
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
 /// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message to a virtual topic's consumer queues.
 ///
-/// A bridge sets it if it forwards those queues separately.
+/// A bridge sets the property if the bridge forwards the consumer queues separately.
 pub const BRIDGE_SUBSCRIBERS_ONLY: &str = "bridgeSubscribersOnly";
 /// Name of the string property that holds the destination that the producer originally named.
 ///
@@ -130,7 +130,7 @@ pub struct Message {
     properties_are_read_only: bool,
     /// Whether the next send only returns the message to the queue that it was read from.
     is_returning: bool,
-    /// Whether a retry of the message must not move to a data source. See [`keep_in_broker`].
+    /// Whether the message must wait for its retry in the broker instead of a database. See [`keep_in_broker`].
     must_stay_in_broker: bool,
 }
 
@@ -141,7 +141,7 @@ enum Original {
     /// The properties of AMQP 0-9-1. Unlike the sections of AMQP 1.0, they remain valid when the message is edited.
     AmqpProperties(Bytes),
     Native(NativeRecord),
-    /// A record that a send does not clear.
+    /// A native record that is kept when the message is sent again.
     KeptNative(NativeRecord),
 }
 
@@ -522,7 +522,7 @@ where
 
     /// Makes a send of this message keep the raw headers of its [native record](Self::native_record).
     ///
-    /// Use this method to forward a record unaltered, for example with its repeated headers. A raw header is not kept if the corresponding property has changed.
+    /// Use this method to forward a record unaltered, for example if it has several headers with the same name. A raw header is not kept if the corresponding property has changed.
     fn keep_native_record(&mut self) {
         if let Some(record) = self.native_record() {
             self.original = Some(Arc::new(Original::KeptNative(record.clone())));
@@ -546,7 +546,7 @@ where
         self.properties_are_read_only = true;
     }
 
-    /// Reverses [`Message::received`] for a message that a provider has marked in advance. Copies the message if it is shared.
+    /// Reverses [`Message::received`] for a message that a provider has marked as received before delivering it. Copies the message if it is shared.
     fn unreceived(self: Arc<Self>) -> Arc<Self> {
         let mut shared = self;
         if shared.headers.delivery_count > 0 {
@@ -567,7 +567,7 @@ where
         }
         let Value::String(name) = self.properties.get(FORWARDED_FROM)? else { return None };
         let named = crate::Destination::parse(name, crate::DestinationKind::Queue).ok()?;
-        // The original message shares its properties with its copies, so it has this property too.
+        // The original message shares its properties with its copies, so it has this property too. A message that is in the named destination is the original, and has no previous destination.
         if self.headers.destination.as_ref() == Some(&named) { None } else { Some(named) }
     }
 
@@ -611,7 +611,7 @@ pub fn set_amqp_properties(message: &mut Message, properties: Bytes) {
     message.original = Some(Arc::new(Original::AmqpProperties(properties)));
 }
 
-/// Marks a received message so that its retry is not moved to a data source.
+/// Marks a received message so that it never becomes a stored retry, which waits in a database instead of the broker.
 ///
 /// Use this function if the message carries information that only its broker can preserve.
 pub fn keep_in_broker(message: &mut Message) {

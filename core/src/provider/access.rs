@@ -15,7 +15,7 @@ pub trait AccessCheck: Debug + Send + Sync {
     /// Returns the error with which the provider ends the subscription.
     fn check_read(&self, destination: &Destination) -> Result<(), ProviderError>;
 
-    /// Checks that a send to `destination` may go on waiting.
+    /// Checks that the client is still permitted to make a blocked send to `destination`.
     ///
     /// # Errors
     /// Returns the error with which the provider fails the send.

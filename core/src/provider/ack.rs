@@ -43,7 +43,7 @@ pub enum AckKind {
     },
     /// Tells the broker that the messages were consumed and can be removed (OpenWire ack type 2).
     Standard,
-    /// Settles a single message like [`Self::Standard`], but completes only when the ack would survive a crash of the broker's process.
+    /// Settles a single message like [`Self::Standard`], but completes only when the ack is stored well enough to survive a crash of the broker's process.
     ///
     /// It cannot be transacted, and needs [`Capability::DurableAcknowledge`](super::Capability::DurableAcknowledge).
     Durable,
@@ -87,8 +87,7 @@ pub enum AckKind {
     ///
     /// The provider does not record a delivery attempt or release the messages.
     ///
-    /// An acceptor sends this ack when it removes a consumer without knowing which messages reached the
-    /// application.
+    /// An acceptor (the part of the broker that serves remote clients) sends this ack when it removes a consumer without knowing which messages reached the application.
     PossiblyDelivered,
 }
 

@@ -158,7 +158,7 @@ where
     fn missing_for(self, message: &Message) -> Option<Capability> {
         let lacks =
             |capability, property| !self.has(capability) && message.properties().get(property).is_some();
-        // The duplicate id of a forwarded message does not count, because it was the previous sender who asked for deduplication.
+        // Ignore the duplicate id of a forwarded message. The previous sender asked for deduplication, but the current sender did not.
         let missing = if lacks(Capability::DuplicateIds, DUPLICATE_ID) && !message.has_received_properties() {
             Capability::DuplicateIds
         } else if lacks(Capability::ReplaceKeys, REPLACE_KEY) {

@@ -197,10 +197,10 @@ pub enum Command {
     Count {
         /// The queue.
         queue: Destination,
-        /// The consumer group whose progress is subtracted from the count. Applies to a broker that keeps consumed messages.
+        /// A consumer group. The count omits the messages that this group has already consumed. This field applies to a broker that keeps consumed messages.
         group: Option<Arc<str>>,
     },
-    /// Moves a message that has waited in a data source to its dead-letter queue.
+    /// Dead-letters a stored retry, which is a failed message that has waited in a database instead of the broker.
     ///
     /// The result is the same as if the message's consumer had dead-lettered it. Completes when the broker has stored the dead letter.
     DeadLetter(Box<DeadLetter>),
@@ -278,7 +278,9 @@ pub enum AcceptorCommand {
         number: u64,
         /// The reason why processing failed.
         ///
-        /// If set, the redelivery policy applies: with a blocking policy, the message returns to this subscription ahead of all others, or to its queue at once if the subscription closes first. If `None`, the message is available to any consumer immediately and its delivery count is unchanged.
+        /// If a cause is set, the redelivery policy applies. With a blocking policy, the message returns to this subscription ahead of all other messages. If the subscription closes before then, the message returns to its queue at once.
+        ///
+        /// If this field is `None`, the message is available to any consumer immediately, and its delivery count is unchanged.
         failure: Option<Cause>,
     },
     /// Records that an acceptor wrote deliveries to the network.
@@ -313,7 +315,7 @@ pub enum AcceptorCommand {
     ///
     /// Only the broker's network layer submits this command, after the permissions have changed.
     Reauthorize(Arc<dyn AccessCheck>),
-    /// Opens or changes the connection's mailbox: a topic subscription with changing filters, and a will.
+    /// Opens or changes the connection's mailbox, which holds the state of a client session in protocols such as MQTT.
     Mailbox(Box<MailboxCommand>),
 }
 
@@ -373,11 +375,11 @@ pub struct Subscribe {
 /// The options of a consumer that concern only some providers. The other providers ignore them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionOptions {
-    /// Whether the consumer rejects the messages that it gives up on, so that its queue's dead-letter exchange gets them.
+    /// Whether the consumer dead-letters a message by rejecting it. RabbitMQ then routes the message to the queue's dead-letter exchange.
     pub uses_dead_letter_exchange: bool,
-    /// Whether to refuse the consumer if the queue may drop messages that the consumer returns to it.
+    /// Whether the consumer must be able to return messages to its queue without the risk of losing them.
     ///
-    /// The refusal is reported as an invalid destination.
+    /// If this flag is set and the queue may drop returned messages, the provider refuses the consumer. The refusal is reported as an invalid destination.
     pub needs_free_returns: bool,
     /// The listener's maximum number of workers. A provider needs this number if it cannot increase the prefetch later.
     pub max_workers: u32,

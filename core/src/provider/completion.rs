@@ -40,7 +40,7 @@ impl BranchRequest {
             Ok(_) => Some(self != Self::Rollback),
             Err(XaCode::HeuristicCommit) => Some(true),
             Err(XaCode::RolledBack | XaCode::HeuristicRollback) => Some(false),
-            // A prepared branch disappears only if the transaction manager's decision has already arrived.
+            // The broker forgets a prepared branch only after the transaction manager's decision has arrived. If the second phase of a commit finds no branch, an earlier request has therefore committed the branch.
             Err(XaCode::UnknownBranch) => Some(self == Self::Commit),
             Err(_) => None,
         }

@@ -83,7 +83,7 @@ impl ConnectOptions {
 
     /// Returns whether these options may be used with a `url` that came from the network instead of the configuration.
     ///
-    /// The system's trust store cannot verify such a broker, because whoever chooses the host name can also get a public certificate for that name.
+    /// An attacker who supplies the URL can choose their own host name, and get a public certificate for it. The system's trust store therefore cannot show that such a broker is trustworthy.
     #[must_use]
     pub fn trusts_unlisted(&self, url: &str) -> bool {
         if self.tls.ca.is_some() { url.starts_with("ssl://") } else { !self.has_credentials() }

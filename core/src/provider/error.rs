@@ -123,7 +123,7 @@ pub enum ProviderError {
     },
     /// The outcome of a send is still unknown.
     ///
-    /// Either the send timed out while the store was writing it, or the message was resent while the original was in a transaction that is completing.
+    /// This happens if the send times out while the store is writing the message. It also happens if a message is resent while the transaction of its first send is still completing.
     #[error(
         "message {message_id} is in doubt: it is not stored or committed yet, but may still be delivered"
     )]
@@ -288,7 +288,7 @@ impl ProviderError {
     #[doc(hidden)]
     pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
 
-    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a partial send.
+    /// The text in a [`Self::ResourceExhausted`] error by which a listener recognises a *partial send*, which is a rejected send that may already have reached some subscribers.
     ///
     /// A text is used instead of a field, because the text is preserved in the reason of a rollback and in the cause of a redelivery.
     #[doc(hidden)]

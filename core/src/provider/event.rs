@@ -26,7 +26,7 @@ pub struct Dispatch {
     ///
     /// If an application may already have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
     pub delivery_count: u32,
-    /// Whether the next failure that counts towards the redelivery limit ends the redeliveries.
+    /// Whether the message has no redeliveries left, so that it will be dead-lettered after one more counted failure.
     ///
     /// This cannot be derived from the delivery count. The count may include an attempt that did not count towards the limit, and the limit may be known only to the broker.
     pub is_last_attempt: bool,
@@ -114,9 +114,9 @@ pub enum Event {
         /// The number of unacknowledged messages.
         unacknowledged: u64,
     },
-    /// A listener's window has filled up with messages that wait in this process for a retry, or has room again.
+    /// A listener's prefetch window has filled up with retries, or has room again.
     ///
-    /// While the window is full, all other messages wait behind the retries. The event is sent on each change.
+    /// A message that waits in this process for its retry keeps its place in the window. While the window is full, all other messages wait behind the retries. The event is sent on each change.
     RetryWindowChanged {
         /// The listener's subscription.
         subscription: SubscriptionId,

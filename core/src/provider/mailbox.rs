@@ -18,7 +18,7 @@ pub const MAILBOX_TOPIC_PREFIX: &str = "$corriere.mailbox.";
 
 /// Name of the `int` property that holds a key to add to a mailbox's state.
 ///
-/// If a connection with a durable mailbox sends a persistent message with this property outside a transaction, the broker adds that key to the mailbox's state, atomically with storing the message.
+/// The broker adds the key and stores the message in one atomic write. The property applies only to a persistent message that is sent outside a transaction, by a connection with a durable mailbox.
 pub const MAILBOX_STATE_KEY: &str = "mailboxStateKey";
 
 /// A request that concerns the connection's mailbox. It completes when its changes are durable.
@@ -26,10 +26,9 @@ pub const MAILBOX_STATE_KEY: &str = "mailboxStateKey";
 pub enum MailboxCommand {
     /// Opens the mailbox and its consumer.
     ///
-    /// Completes with [`Confirmation::Resumed`](super::Confirmation::Resumed) if the mailbox existed. The caller must then bind or unbind each of its filters, so that they are authorized.
+    /// Completes with [`Confirmation::Resumed`](super::Confirmation::Resumed) if the mailbox existed. The caller must then bind or unbind each of the mailbox's existing filters, so that the client's permission for each filter is checked.
     ///
-    /// The topics that the connection publishes to are no longer charged to its user. Instead, the broker keeps only
-    /// a limited number of such topics.
+    /// Once the mailbox is open, the topics that the connection publishes to no longer count towards the user's quota. Instead, the broker keeps only a limited number of such topics.
     Open(OpenMailbox),
     /// Adds a filter, or replaces the filter with the same topic and group.
     Bind {
@@ -92,7 +91,7 @@ pub struct OpenMailbox {
     pub will_delay: Duration,
 }
 
-/// A source of a mailbox's messages. A message that matches several filters without a group arrives once.
+/// A topic filter that selects messages for a mailbox. If a message matches several filters that have no `group`, the mailbox receives the message only once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MailboxFilter {
     /// A topic, which may have wildcards.

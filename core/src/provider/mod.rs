@@ -193,7 +193,7 @@ pub trait ProviderConnection: Debug + Send + Sync {
         true
     }
 
-    /// Returns the broker's default dead-letter queue, if the handshake has shown that it differs from [`Provider::dead_letter_queues`].
+    /// Returns the broker's default dead-letter queue, if the connection handshake has shown that this queue differs from [`Provider::dead_letter_queues`].
     ///
     /// The returned queue then takes precedence.
     fn dead_letter_queue(&self) -> Option<Destination> {

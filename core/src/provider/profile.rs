@@ -10,8 +10,9 @@ pub struct Profile {
     pub name: &'static str,
     /// The capabilities that a connection would report. `None` if no capability can be ruled out.
     pub capabilities: Option<Capabilities>,
-    /// The size of the largest message that a server with default settings accepts, unless
-    /// [`Provider::check_send`](super::Provider::check_send) applies that limit.
+    /// The size of the largest message that a server with default settings accepts.
+    ///
+    /// This is `None` if [`Provider::check_send`](super::Provider::check_send) already enforces the limit.
     pub default_max_bytes: Option<usize>,
     /// Whether a template insists on property names that are JMS identifiers, as the broker's other clients do.
     pub restricts_property_names: bool,
@@ -19,13 +20,13 @@ pub struct Profile {
     ///
     /// A provider without atomic commits must apply a transaction's sends before its acknowledgements, so that a failure during the commit cannot lose a message.
     pub has_atomic_transactions: bool,
-    /// Whether a listener may submit an output before the previous output is confirmed.
+    /// Whether a listener may submit an output (a handler's send or reply) before the previous output is confirmed.
     ///
     /// This must be `false` if the provider repeats unconfirmed sends and the broker could store the later output first.
     pub can_pipeline_outputs: bool,
     /// Where a failed message waits on a connection without [`Capability::BrokerRedelivery`].
     pub retry_delays: RetryDelays,
-    /// The prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
+    /// The prefetch size that replaces adaptive prefetch, if the broker cannot change the prefetch size of an open consumer.
     pub fixed_prefetch: Option<u32>,
     /// Whether the broker counts how often a message is returned to it, and may drop the message because of that count.
     ///

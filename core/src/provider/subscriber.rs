@@ -1,4 +1,4 @@
-//! Identifies the consumer in which a dead letter has failed. The `dead_letter` module writes and reads this identity.
+//! Identifies the consumer that failed to process a dead-lettered message. The `dead_letter` module writes and reads this identity.
 
 /// Identifies one of the readers of a destination.
 ///

@@ -42,9 +42,9 @@ pub const DELIVERIES: &str = "scheduledDeliveries";
 ///
 /// It is absent if the sender ran in the broker's process, or if the broker had no users.
 pub const OWNER: &str = "scheduledBy";
-/// Name of the property that is `true` if a browsed job is suspended, because its [`OWNER`] may no longer send to its destination.
+/// Name of the property that is `true` if a browsed job is suspended.
 ///
-/// Other jobs do not have this property.
+/// A job is suspended if its [`OWNER`] has lost the permission to send to the job's destination. Other jobs do not have this property.
 pub const SUSPENDED: &str = "scheduledSuspended";
 
 /// The common prefix of ActiveMQ's scheduling properties.

@@ -29,7 +29,7 @@ pub struct SchedulerRequest {
     pub destination: Option<Destination>,
     /// Selects only the messages whose next delivery time is in this range.
     pub due: RangeInclusive<Timestamp>,
-    /// Whether a `Remove` request that cancels nothing fails with [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled).
+    /// Whether it is an error if a `Remove` request finds nothing to cancel. The error is [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled).
     ///
     /// Default: `false`. ActiveMQ ignores this field.
     pub must_exist: bool,

@@ -118,7 +118,7 @@ impl Expr {
 
 /// Returns the form in which message ids and correlation ids are compared.
 ///
-/// An AMQP client knows its string id without the prefix that JMS clients see, and either form can end up in a reply or in a selector.
+/// An id that an AMQP client knows as `abc` appears to JMS clients as `ID:AMQP_NO_PREFIX:abc`. Either form can end up in a reply or in a selector.
 pub(super) fn comparable_id(id: &str) -> &str {
     id.strip_prefix(AMQP_NO_PREFIX).unwrap_or(id)
 }

@@ -102,7 +102,7 @@ pub impl Selector
 where
     Self: Sized,
 {
-    /// Like [`Selector::parse`], but does not limit the evaluation cost, so that a stored selector keeps its meaning.
+    /// Like [`Selector::parse`], but does not limit the evaluation cost, so that a selector that is already stored is never rejected as too expensive.
     fn parse_stored(source: &str) -> Result<Self, SelectorError> {
         let condition = parser::parse(source)?;
         let uses_delivery_count = source.contains(DELIVERY_COUNT);
@@ -125,7 +125,7 @@ where
         if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
     }
 
-    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when comparing it with one.
+    /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it with a number or a boolean. For example, `count > 5` then matches the string `"7"`.
     ///
     /// Use this for clients whose properties are always strings, such as STOMP clients.
     ///

@@ -89,7 +89,7 @@ impl MessageConverter for CompositeConverter {
     }
 
     fn failure_reply(&self, request: &Message, reason: &str, is_invalid: bool) -> Option<Message> {
-        // A sender that uses another format would mistake the reply for a result.
+        // Use only a converter that matches the request's content type. The sender would mistake a failure reply in any other format for a result.
         let converter = self.converters.iter().find(|converter| converter.matches_content_type(request))?;
         converter.failure_reply(request, reason, is_invalid)
     }

@@ -172,9 +172,9 @@ fn checked_body(
     }
     match message.body() {
         Body::Bytes(body) => Ok(body.as_bytes().clone()),
-        // A message whose fields all have their defaults has no bytes.
+        // Protobuf encodes a message as zero bytes if all of its fields have their default values.
         Body::Empty => Ok(Bytes::new()),
-        // The payload of a saga's timeout is always JSON, without a content type.
+        // The payload of a saga's timeout is always JSON, without a content type. The Protobuf bytes then arrive as a JSON array of numbers.
         Body::Text(Some(text)) if message.properties().get(Properties::CONTENT_TYPE).is_none() => {
             serde_json::from_str::<Vec<u8>>(text).map(Bytes::from).map_err(|_| unexpected_body(message))
         }

@@ -79,7 +79,7 @@ fn copy_correlation_id(inputs: &[Message], output: &mut Message) {
 
 /// Returns the value of a header only if it is the same in all `inputs`.
 ///
-/// Taking the first value of a mixed batch would be unsafe, because that value could belong to another tenant.
+/// If the values in a batch differ, it would be unsafe to take the first value. For example, an outgoing message could get the id of the wrong tenant.
 fn common_value<'a, T: PartialEq>(
     inputs: &'a [Message],
     read: impl Fn(&'a Message) -> Option<&'a T>,

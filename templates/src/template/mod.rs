@@ -74,7 +74,7 @@ use crate::converter::MessageConverter;
 ///
 /// When a transacted listener uses a template, the template **joins** the listener's transaction. The template's sends and receives then commit or roll back with that transaction. To opt out, use [`JmsTemplate::detached`].
 ///
-/// The template and the listener must use the same connection factory. A template with a different factory does not join the transaction, and logs this once.
+/// The template and the listener must use the same connection factory. A template with a different factory does not join the transaction, and reports the mismatch in the log once.
 ///
 /// A task that a listener spawns joins the transaction only if you wrap the task in [`with_session`](corriere_core::with_session). A template that was injected into a transacted listener logs a warning if it is used outside the transaction.
 ///

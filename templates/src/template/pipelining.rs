@@ -28,7 +28,7 @@ impl<D> SendBuilder<'_, D> {
     ///
     /// Up to 1,000 messages are in flight at a time, so they share network round trips and fsyncs.
     ///
-    /// The batch is atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction. Without a transaction, only some of the messages may have been sent if you drop the future.
+    /// The batch is atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction. Without a transaction, dropping the future can leave the batch partly sent.
     ///
     /// # Errors
     /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. See also

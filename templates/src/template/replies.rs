@@ -163,7 +163,7 @@ impl ConsumerTask {
     async fn run(&self, sessions: &SessionPool, fixed_queue: Option<Destination>) -> Result<(), JmsError> {
         let session = sessions.dedicated_session().await?;
         if let Some(queue) = fixed_queue {
-            // The selector leaves the replies for other templates and application instances in the queue.
+            // With this selector, the template receives only its own replies. The replies for other templates and application instances stay in the queue.
             return self.consume(&session, &queue, &selector(&self.waiters.prefix)).await;
         }
 
@@ -195,7 +195,7 @@ fn selector(prefix: &str) -> String {
 
 /// Returns a reply destination that several templates can share.
 ///
-/// Each template uses a selector to receive only its own replies. If the broker cannot apply the selector to `queue` but can apply it to a topic, the result is the topic of the same name. Otherwise the result is `queue`.
+/// Each template uses a selector to receive only its own replies. Some brokers can apply that selector to a topic, but not to `queue`. On such a broker, the result is the topic of the same name. Otherwise the result is `queue`.
 fn shareable(factory: &ConnectionFactory, queue: Destination) -> Destination {
     let (Ok(provider), Ok(selector)) = (factory.provider(), Selector::parse(&selector("prefix"))) else {
         return queue;

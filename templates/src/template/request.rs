@@ -136,10 +136,10 @@ impl<D> SendBuilder<'_, D> {
             has_open_inbox: Session::current().is_some_and(|session| session.is_capturing()),
         };
 
-        // Wait for the listener's earlier messages before the reply timeout starts. The send would wait for them too, but an earlier message whose output is blocked could then use up the timeout.
+        // Wait for the listener's earlier messages before the reply timeout starts. Otherwise, the send would wait for them while the timeout is running. A blocked send of an earlier message could then use up the whole timeout.
         Session::wait_for_earlier_messages().await?;
 
-        // The clock belongs to the connection, so the wait for the connection is measured in real time.
+        // The reply timeout uses the connection's clock, which is not available until the connection is open. The time to connect is therefore measured with `Instant`.
         let start = Instant::now();
         let closed = replies.closed();
         let mut consumer = replies.consumer();

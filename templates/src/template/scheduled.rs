@@ -79,7 +79,7 @@ impl JmsTemplate {
     /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled, its
     /// transaction has not committed, or the id is unknown.
     ///
-    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always `true`. ActiveMQ also generates its own job ids, so never pass it the id that the send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
+    /// ActiveMQ does not report whether it found the message, so on ActiveMQ the result is always `true`. ActiveMQ also generates its own job ids, so on ActiveMQ, never use the id that the send returned. Take `id` from [`JmsTemplate::scheduled`] or from a delivery instead.
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
     ///

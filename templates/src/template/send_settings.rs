@@ -177,7 +177,7 @@ macro_rules! send_option_methods {
             self.property(::corriere_core::message::GROUP_SEQUENCE, -1)
         }
 
-        /// Makes the broker deliver the message after `delay`. This is short for `Schedule::after`.
+        /// Makes the broker deliver the message after `delay`. This is shorthand for `Schedule::after`.
         pub fn delay(self, delay: ::std::time::Duration) -> Self {
             self.schedule(::corriere_core::Schedule::after(delay))
         }

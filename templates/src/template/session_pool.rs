@@ -164,7 +164,7 @@ impl SessionPool {
     }
 
     pub(super) async fn close(&self) -> Result<(), JmsError> {
-        // Closing the connection would fail the pending completions, each of which holds a permit.
+        // Closing the connection would fail the pending asynchronous sends. Each of these sends holds a semaphore permit, so acquiring all permits waits until they have completed.
         let all_permits = u32::try_from(MAX_UNCONFIRMED_SENDS).unwrap_or(u32::MAX);
         let _permits = self.async_permits.acquire_many(all_permits).await;
 
@@ -314,8 +314,7 @@ impl SessionPool {
 
     /// Returns whether the template can join the transaction of the calling task's current session.
     ///
-    /// The session must come from this pool's connection factory. It must also be transacted or, unless
-    /// `purpose` is a receive, be collecting sends for a transactional outbox.
+    /// The session must come from this pool's connection factory. Any operation can join such a session if it is transacted. Operations other than a receive can also join a session that is collecting sends for a transactional outbox.
     fn can_join(&self, session: &Session, purpose: &Purpose<'_>) -> bool {
         let has_transaction =
             session.is_transacted() || (!matches!(purpose, Purpose::Receive) && session.is_capturing());

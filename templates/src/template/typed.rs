@@ -82,7 +82,7 @@ macro_rules! typed_destinations {
             }
         }
 
-        // Derived implementations would require the same traits of `T` and `R`.
+        // These traits are implemented by hand, because deriving them would require `T` and `R` to implement them too.
         impl<T, R> Copy for $kind<T, R> {}
 
         impl<T, R> Clone for $kind<T, R> {

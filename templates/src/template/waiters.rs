@@ -133,7 +133,7 @@ impl State {
 
 impl Registration<'_> {
     pub(super) fn correlation_id(&self) -> Arc<str> {
-        // `format!` would reallocate its buffer.
+        // Use `concat`, which allocates only once. `format!` would reallocate its buffer.
         [self.waiters.prefix.as_str(), self.call.to_string().as_str()].concat().into()
     }
 

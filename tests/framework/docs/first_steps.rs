@@ -23,7 +23,7 @@ impl Mailer {
 
 fn configuration_snippets(page: &str) -> Vec<String> {
     let all = snippets(page, "toml").into_iter().filter(|snippet| !snippet.starts_with("# Cargo.toml"));
-    // Other tests of this program have a bean type named `mailer`.
+    // Rename the bean type, because other tests in this binary already register the name `mailer`.
     all.map(|snippet| snippet.replace("type = \"mailer\"", "type = \"readme_mailer\"")).collect()
 }
 
@@ -31,7 +31,9 @@ fn check(file: &str) -> Result<ValidationReport, ConfigError> {
     Application::from_document(Document::from_text("config.toml", file)?).listeners([]).check()
 }
 
-/// Returns the scheme of the broker's URL, `memory` or `journal`.
+/// Returns where the configuration `file` keeps its queues.
+///
+/// For the included broker, the result is `memory` or `journal`. For any other broker, it is the scheme of the broker's URL, such as `kafka`.
 fn place_of_queues(file: &str) -> String {
     let report = check(file).unwrap_or_else(|error| panic!("{error}"));
     let configuration = Document::from_text("config.toml", file).unwrap().read(&[]).unwrap();
@@ -92,6 +94,7 @@ fn each_command_with_a_database_url_puts_the_queues_there() {
     }
 }
 
+/// In TOML, a line that is appended to a file becomes part of the file's last table. The error for such a misplaced setting must name the table in which the setting belongs.
 #[test]
 fn line_that_lands_in_the_table_above_it_is_refused_with_its_place() {
     let readme = configuration_snippets("README.md").remove(0);
@@ -117,6 +120,7 @@ fn broker_table_without_a_store_is_warned_unless_memory_is_chosen() {
     assert_eq!(notices("broker.persistent = false", &variables), []);
 }
 
+/// If `DATABASE_URL` is set but the queues are not stored in that database, a notice explains why.
 #[test]
 fn database_url_that_does_not_get_the_queues_is_named_with_the_reason() {
     let notices = |file: &str, url: &str| {

@@ -1,8 +1,8 @@
-//! The rules for leases, shared by the queues in PostgreSQL and by the work in a data source. This module's rules do no I/O.
+//! The rules for leases, which the PostgreSQL provider and the data sources share. The rules do no I/O.
 //!
 //! A *lease* is a database row that its holder renews regularly. The lease ends only when somebody deletes the row, so only the database knows whether the lease is still valid. The rules decide what a holder may do between two answers from the database, and when another instance may delete the row.
 //!
-//! The rules have no cases for failures. A lost socket, for example, matters only if it delays the next renewal. The database's clock can jump, so each instance measures time with its own monotonic clock.
+//! The rules do not distinguish between kinds of failure. A lost socket, for example, matters only if it delays the next renewal. The database's clock can jump, so each instance measures time with its own monotonic clock.
 
 #[cfg(test)]
 mod simulation;
@@ -43,7 +43,7 @@ pub fn max_gap(length: Duration) -> Duration {
 
 /// Returns how long a lease must be overdue (see [`LeaseRow::missed_for`]) before any instance may end it.
 ///
-/// Without this limit, instances that keep crashing would never take over from each other.
+/// Normally, an instance must watch a lease for the lease's whole length before ending it. Instances that keep crashing never live that long, so without this limit they would never take over from each other.
 #[must_use]
 pub fn max_missed(length: Duration) -> Duration {
     length.saturating_mul(MAX_MISSED_LEASES)
@@ -80,7 +80,7 @@ impl Renewal {
     }
 }
 
-/// The row of a lease, as a renewal has read it.
+/// The row of a lease. An instance reads the rows of the other instances each time that it renews its own lease.
 #[derive(Clone, Debug)]
 pub struct LeaseRow<Id> {
     /// The row's key.
@@ -95,7 +95,7 @@ pub struct LeaseRow<Id> {
     pub missed_for: Duration,
 }
 
-/// Tracks an instance's own renewals, and the leases of other instances that these renewals have read.
+/// Tracks the renewals of an instance's own lease, and watches the leases of the other instances.
 ///
 /// Call [`Self::on_renewed`] after each successful renewal.
 #[derive(Debug)]
@@ -120,7 +120,7 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
         self.own
     }
 
-    /// Returns whether the latest renewal has shown a lease of another holder.
+    /// Returns whether any other holder had a lease at the time of the latest renewal.
     #[must_use]
     pub fn has_others(&self) -> bool {
         !self.others.is_empty()
@@ -147,7 +147,7 @@ impl<Id: Clone + Eq + Hash> LeaseMonitor<Id> {
 
     /// Returns the leases that this instance may end.
     ///
-    /// No holder can renew during an outage or while a pooler is full. This instance's own renewals must therefore prove that the holder of a lease could have renewed it. The proof is not needed once a lease has been overdue for [`max_missed`].
+    /// A missing renewal does not prove that the holder is dead, because nobody can renew during an outage or while a connection pooler is full. This instance therefore ends a lease only if its own renewals have been on time for the whole length of that lease. Those renewals prove that the database was available. The proof is not needed once a lease has been overdue for [`max_missed`].
     #[must_use]
     pub fn lapsed(&self, now: Instant) -> Vec<LeaseRow<Id>> {
         let mut lapsed = Vec::new();

@@ -1,4 +1,4 @@
-//! Runs several instances against a model of the table of leases, through random faults.
+//! Simulates several instances that share a table of leases, and injects random faults.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -12,17 +12,17 @@ const SEEDS: u64 = 100;
 #[derive(Clone, Copy, PartialEq)]
 enum Network {
     Healthy,
-    /// The statements of all instances wait, as in a full pooler.
+    /// The SQL statements of all instances are delayed, as they are when a connection pooler has no free connection.
     Queueing,
-    /// The statements of all instances are lost.
+    /// The SQL statements of all instances are lost.
     Silent,
-    /// The statements of one instance are lost.
+    /// The SQL statements of the instance with this index are lost.
     Without(usize),
 }
 
 struct Row {
     length: Duration,
-    /// The time of the latest renewal. A row's times are those of the database's clock, in milliseconds.
+    /// The time of the latest renewal. All times in a row are in milliseconds, and come from the database's clock.
     renewed_at: i64,
     missed_at: Option<i64>,
     has_ended: bool,
@@ -32,7 +32,7 @@ struct Process {
     row: usize,
     lease_monitor: LeaseMonitor<usize>,
     next_attempt: Instant,
-    /// The send time of the oldest renewal that will still arrive.
+    /// When the instance sent the oldest renewal that is still on its way to the database.
     in_flight: Option<Instant>,
 }
 
@@ -41,7 +41,7 @@ struct World {
     draws: u64,
     now: Instant,
     database_time: i64,
-    /// The length of the leases that begin from now on. A recurring job has a longer lease than its instance.
+    /// The length of the leases that begin from now on. It can exceed `LENGTH`, because the lease of a recurring job is longer than the lease of the instance that runs the job.
     length: Duration,
     rows: Vec<Row>,
     processes: Vec<Process>,
@@ -119,7 +119,7 @@ impl World {
         if network == Network::Silent || network == Network::Without(index) {
             process.in_flight = None;
         } else if network != Network::Queueing && !is_slow {
-            // The poll has another connection, so it can be the first to get through.
+            // `poll` ends the lapsed leases of other instances. A real instance polls and renews on separate connections, so its poll can reach the database before its renewal does.
             self.poll(index);
             self.renew(index);
         }
@@ -214,6 +214,7 @@ fn instances_that_never_live_for_a_whole_lease_still_take_over() {
     }
 }
 
+/// When the database's clock jumps, live instances keep their leases, and a dead instance still loses its lease.
 #[test]
 fn steps_of_the_database_clock_evict_nobody_and_protect_no_dead_instance() {
     const HOUR_MILLIS: u64 = 3_600_000;

@@ -90,7 +90,7 @@ impl SessionInner {
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
 
         let mut has_acks = false;
-        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set.
+        // Delivery numbers can jump after a reconnect, so the range may be far larger than the set of unsettled deliveries. Iterate over the set instead of the range.
         while let Some(number) = tracker.unsettled.pop_first_in(numbers.clone()) {
             tracker.batched.insert(number);
             has_acks = true;
@@ -140,7 +140,7 @@ impl SessionInner {
         tracker.update_limits();
         let AckBatching { batch_size, flush_point, .. } = *tracker.batching();
         let is_listener_running = self.is_listener_running.load(Ordering::Relaxed);
-        // A listener that has already suspended will not flush this ack.
+        // A listener flushes the batch when its task suspends. If the task is already suspended, the listener will not flush this ack.
         let is_suspended = flush_point == FlushPoint::Suspension && !is_listener_running;
 
         let mut is_due = tracker.has_redelivered

@@ -72,7 +72,7 @@ impl AckPolicy {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 self.is_bounded.then(|| prefetch.div_ceil(2))
             }
-            // A limit would deadlock a transaction that is larger than the window.
+            // A transaction acknowledges its messages only when it commits. With a limit, a transaction that needs more messages than the window allows would wait forever.
             AcknowledgeMode::Transacted => None,
         }
     }

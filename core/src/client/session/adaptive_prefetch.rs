@@ -23,7 +23,7 @@ pub(super) struct AdaptivePrefetch {
     maximum: u32,
     /// Whether only successfully processed messages may increase the prefetch.
     ///
-    /// This is set if the broker counts each return of a message, which puts every prefetched message at risk.
+    /// This is set if the broker counts how often a message is returned to it, and may drop the message because of that count. Even a message that was only prefetched is then at risk.
     is_cautious: bool,
     /// The current busy period, or `None` while the application waits for a message.
     busy: Option<Busy>,

@@ -24,10 +24,10 @@ pub struct BlockedTime(Arc<Mutex<Waits>>);
 #[derive(Debug, Default)]
 struct Waits {
     pending_sends: usize,
-    /// When the broker last answered a send, or the first of the pending sends began.
+    /// The start of the current wait. A wait starts with the first pending send, and starts again whenever the broker answers a send.
     since: Option<Instant>,
     earlier: Duration,
-    /// When the present call of [`BlockedTime::exclude`] began.
+    /// When the current call of [`BlockedTime::exclude`] began.
     excluded_since: Option<Instant>,
 }
 

@@ -100,9 +100,7 @@ impl Delivery {
     ///
     /// Returns immediately unless the message is a redelivery. The broker records the attempt even if the future is dropped.
     ///
-    /// An attempt that crashes the process is only certain to count towards the redelivery limit if it was
-    /// recorded first. Call this method after `receive` if processing the message might cause a crash.
-    /// Listeners call it automatically before they run a handler.
+    /// If the process crashes before the broker has recorded the attempt, the attempt may not count towards the redelivery limit. Call this method after `receive` if processing the message might cause a crash. Listeners call it automatically before they run a handler.
     pub async fn attempt_recorded(&self) {
         if self.headers().redelivered()
             && let Some(receipt) = self.session.inner().take_attempt(self.subscription)
@@ -130,7 +128,7 @@ impl Delivery {
         self.message.headers().delivery_count
     }
 
-    /// Returns whether the message is dead-lettered if this attempt fails.
+    /// Returns whether the message will be dead-lettered if this attempt fails.
     ///
     /// Postponing the message does not count as a failure, and neither does back pressure.
     ///
@@ -169,7 +167,7 @@ impl Delivery {
     /// - `Auto`, `DupsOk`: acknowledges only this message. The ack may be batched and sent later.
     /// - `Transacted`: does nothing. Messages are acknowledged on commit.
     ///
-    /// In a listener container, this method does not wait for the broker, so the message can still be redelivered after a crash. Use [`Delivery::acknowledge_durably`] if you need to wait. Outside a listener container, this method waits until the ack has taken effect, unless the ack is batched.
+    /// In a listener container, this method does not wait for the broker, so the message can still be redelivered after a crash. Use [`Delivery::acknowledge_durably`] if you need to wait. Outside a listener container, this method returns immediately if the ack is batched. Otherwise, it waits until the ack has taken effect.
     ///
     /// Once the future has been polled, dropping it does not cancel the ack.
     ///

@@ -9,7 +9,7 @@ use super::Session;
 
 tokio::task_local! {
     static SCOPE: Scope;
-    /// Set while user code handles the rejection of an earlier message. That code must not wait for its turn.
+    /// Set while user code handles the broker's rejection of a send or commit for an earlier message. Unlike a handler, that code must not wait until the earlier messages are settled.
     static IS_HANDLING_REJECTION: ();
 }
 
@@ -55,7 +55,7 @@ pub(super) fn is_handling_rejection() -> bool {
 /// deadlock when a handler is itself awaiting `future`. The session closes after all of its handlers have
 /// returned.
 pub fn with_session<F: Future>(session: Session, future: F) -> impl Future<Output = F::Output> {
-    // Not an `async fn`, whose state would store `future` twice.
+    // This is not an `async fn`, because the generated state machine would store `future` twice.
     SCOPE.scope(Scope::new(session), future)
 }
 

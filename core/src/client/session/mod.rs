@@ -96,7 +96,7 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
-    /// Whether the future of `pipeline_acks` is being polled, and so will flush batched acks.
+    /// Whether the future of `pipeline_acks` is being polled. If so, that future will flush the batched acks when it suspends or completes.
     is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
@@ -116,7 +116,7 @@ struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
     rollback_only: Option<RollbackReason>,
-    /// The redelivery delay after a commit that has failed with a partial send.
+    /// The redelivery delay to use if a commit fails because of a *partial send*, which is a rejected send that may already have reached some subscribers.
     partial_send_delay: Option<Duration>,
     /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
     xa_branches: Option<LookupMap<Xid, Vec<transaction::Range>>>,
@@ -296,7 +296,7 @@ impl Session {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
 
-        // Taking the turn submits the sends that the session's owner has held back. If the broker rejects such a send, the transaction becomes rollback-only, and the commit below reports the failure.
+        // `take_turn` submits the sends that the session's owner has held back. If the broker rejects such a send, the transaction becomes rollback-only, and the commit below reports the failure.
         if let Err(error) = self.inner.take_turn("commit", Access::Use).await
             && self.inner.state.lock().rollback_only.is_none()
         {
@@ -345,7 +345,7 @@ impl Session {
 /// The methods of [`Session`] that only Corriere's own crates call.
 #[ext(SessionInternals)]
 pub impl Session {
-    /// Moves `message`, which has waited in a data source, to its dead-letter queue. See [`Command::DeadLetter`].
+    /// Dead-letters a stored retry, which is a failed message that has waited in a database instead of the broker. See [`Command::DeadLetter`].
     ///
     /// # Errors
     /// Fails if the broker refuses the dead letter.
@@ -379,7 +379,7 @@ pub impl Session {
         message: impl Into<Arc<Message>>,
         options: &SendOptions,
     ) -> impl Future<Output = Result<MessageId, JmsError>> {
-        // Not an `async fn`, whose state would store the message.
+        // This is not an `async fn`, because the generated state machine would have to store the message.
         self.inner.send(None, destination, message.into(), options)
     }
 
@@ -466,9 +466,9 @@ impl SessionInner {
 /// What an operation does with the session of the running handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// The operation only has to come after the outputs of the earlier messages. An example is a send on another session.
+    /// The operation only has to come after the sends and replies that the handlers of earlier messages have made. An example is a send on another session.
     Follow,
-    /// The operation sends, settles or commits through the session. It comes after the handler's sends that the session's owner has held back.
+    /// The operation sends, settles or commits through the session. If the session's owner has held back any of the handler's sends, those sends are submitted first.
     Use,
     /// The operation rolls back or releases a message. It therefore discards the sends that the session's owner has held back.
     Undo,

@@ -92,7 +92,7 @@ impl NumberSet {
     }
 
     pub(super) fn clear(&mut self) {
-        // Even an empty tree is slow to drop.
+        // Clearing a B-tree is slow even if the tree is empty, so skip the call in that case.
         if !self.earlier.is_empty() {
             self.earlier.clear();
         }

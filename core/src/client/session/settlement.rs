@@ -233,7 +233,7 @@ impl SessionInner {
         }
 
         if auto_ack && !tracker.is_lazy() {
-            // The broker may delay writing a one-way ack, so this ack requests a response.
+            // Request a response, although nobody awaits it. The broker may delay storing an ack that needs no response.
             tracker.last_delivered = number;
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
             return Ok((Some(dispatch), skipped));
@@ -241,7 +241,7 @@ impl SessionInner {
 
         let is_due = tracker.record_delivery(&dispatch, bytes);
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
-            // A batch of large messages could otherwise hold all of the broker's memory.
+            // The broker keeps a message until its ack arrives. Flush now, because large messages with batched acks could otherwise fill the broker's memory.
             tracker.unreported_bytes = 0;
             self.flush_batch(subscription, tracker);
         }
@@ -320,7 +320,7 @@ impl SessionInner {
         }
         self.redelivery_requests.fetch_add(1, Ordering::Relaxed);
         if std::mem::take(&mut tracker.unreported) > 0 && tracker.is_open && last < tracker.last_delivered {
-            // Report the later deliveries that the application holds, or the provider would recall them too.
+            // The application has also received deliveries after `last`. Report them, or the provider would mistake them for prefetched messages and requeue them too.
             let number = tracker.last_delivered;
             self.connection.submit_oneway(Command::MarkDelivered { subscription, number });
         }

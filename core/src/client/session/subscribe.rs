@@ -349,7 +349,7 @@ impl Session {
         let session = self.inner.id;
         let browse = Command::Browse { subscription, session, destination: queue.clone(), selector };
         let opened = connection.submit(browse);
-        // The grant fails if the browse does, so its receipt can be ignored.
+        // If `Browse` fails, `GrantCredit` fails too. It is therefore enough to check the receipt of `Browse`.
         drop(connection.submit(Command::GrantCredit { subscription, credit }));
 
         opened.await?;

@@ -148,7 +148,9 @@ impl XaSession {
         self.complete("rollback", BranchRequest::Rollback, xid).await.map(drop)
     }
 
-    /// Returns the ids of all prepared or heuristically completed branches on the broker, including those of other clients.
+    /// Returns the ids of all prepared or heuristically completed branches on the broker, including the branches of other clients.
+    ///
+    /// A branch is *heuristically completed* if an operator has committed it or rolled it back by hand.
     ///
     /// A transaction manager must ignore the ids that it did not create.
     ///

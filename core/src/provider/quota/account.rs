@@ -30,7 +30,7 @@ impl Ledger {
         Self(Arc::new(LedgerState { quotas, default_limits, accounts: Mutex::default() }))
     }
 
-    /// Returns the account of `user`, and gives it the limits of the groups for which `is_member` returns `true`.
+    /// Returns the account of `user`, and applies the limits of the user's groups to it. `is_member` tells whether the user belongs to a group.
     #[must_use]
     pub fn log_in(&self, user: &str, is_member: impl Fn(&str) -> bool) -> Account {
         let account = self.account(user);
@@ -64,7 +64,7 @@ impl Ledger {
         Account(Arc::new(AccountState { owner, limits, used: Default::default() }))
     }
 
-    /// Returns the accounts of the users who are connected or hold something, sorted by name.
+    /// Returns the accounts of the users who are connected or are using any resource, sorted by name.
     #[must_use]
     pub fn accounts(&self) -> Vec<Account> {
         self.0.accounts.lock().values().filter_map(Weak::upgrade).map(Account).collect()
@@ -159,7 +159,7 @@ impl Account {
     /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers can each exceed the
     /// budget by one charge.
     fn check_memory(&self, resource: Resource, amount: u64) -> Result<(), ProviderError> {
-        // Without users, the budget belongs to all clients together and limits only their buffers.
+        // If the broker has no user accounts, all clients share one memory budget, which limits only their buffers.
         if self.user().is_none() || resource == Resource::BufferedBytes {
             return Ok(());
         }
@@ -207,7 +207,7 @@ impl Drop for AccountState {
     fn drop(&mut self) {
         let Some((user, ledger)) = &self.owner else { return };
         let mut accounts = ledger.0.accounts.lock();
-        // The user may have a new account already.
+        // A new account may already have replaced this account in the ledger. The new account must not be removed.
         if accounts.get(user).is_some_and(|account| account.strong_count() == 0) {
             accounts.remove(user);
         }
@@ -238,7 +238,7 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Returns the account that pays.
+    /// Returns the account that is charged.
     #[must_use]
     pub fn account(&self) -> &Account {
         &self.account
@@ -278,7 +278,7 @@ impl Charge {
 
     /// Changes the charged amount, and ignores the limit.
     pub fn set(&mut self, amount: u64) {
-        // The wrapping addition also subtracts.
+        // If the new amount is lower, the difference wraps around, so adding it reduces the counter.
         self.account.counter(self.resource).fetch_add(amount.wrapping_sub(self.amount), Ordering::Relaxed);
         self.amount = amount;
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 /// The divisor that determines the *reserve* of a user's memory budget.
 ///
-/// The reserve is the budget's limit divided by this number. Buffers can always use as much memory as the reserve. The same applies to the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
+/// The reserve is the budget's limit divided by this number. Even if the budget is used up, this much memory is available for buffers. The same amount is available for the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
 pub const RESERVE_DIVISOR: u64 = 16;
 
-/// Something that a client can make the broker hold.
+/// A kind of broker resource that a client can use up, and that therefore has a quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
     /// Open connections.
@@ -84,7 +84,7 @@ impl Resource {
             | Self::DurableSubscriptions
             | Self::Destinations
             | Self::TemporaryDestinations => 4 * 1024,
-            // Only the index entry. The message counts towards the broker's memory limit, or is on disk.
+            // Only the index entry is counted. The message counts towards the broker's memory limit, or is on disk.
             Self::Schedules => 32,
             Self::BufferedBytes => 0,
         }

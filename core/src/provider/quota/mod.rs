@@ -1,4 +1,4 @@
-//! Quotas, which limit what one remote user can make a broker hold.
+//! Quotas, which limit how much of a broker's resources one remote user can occupy.
 //!
 //! The network layer gives each remote connection an [`Account`] from its [`Ledger`], and passes the account to
 //! the broker in [`RemotePeer`](crate::provider::RemotePeer). Whoever creates something for the client takes a

@@ -45,7 +45,7 @@ pub trait SessionOwner: Send + Sync {
 /// The broker's refusal of an output or a commit.
 #[derive(Clone, Debug)]
 pub struct Rejection {
-    /// The position of the message in its run. The owner supplied this value when it submitted the output or the commit.
+    /// The position of the message in its *run*, which is a sequence of messages that the owner handles together. The owner supplied this value when it submitted the output or the commit.
     pub position: usize,
     /// What was refused.
     pub what: Rejected,
@@ -161,14 +161,14 @@ impl OwnedSession {
         self.inner().connection.factory().send_timeout()
     }
 
-    /// Sets the redelivery delay that applies if the session's own commit fails with a partial send.
+    /// Sets the redelivery delay that applies if the session's own commit fails because of a partial send (a rejected send that may have reached some subscribers).
     ///
     /// The delay must be set in advance, because such a commit releases its messages before the owner sees the error.
     pub fn set_partial_send_delay(&self, delay: Duration) {
         self.inner().state.lock().partial_send_delay = Some(delay);
     }
 
-    /// Returns whether the provider reports that messages which wait for a retry have filled a consumer's window.
+    /// Returns whether the provider reports that a consumer's prefetch window is full of messages that are waiting for a retry.
     #[must_use]
     pub fn is_full_of_retries(&self) -> bool {
         self.inner().state.lock().subscriptions.values().any(|tracker| tracker.buffer.is_full_of_retries())
@@ -205,7 +205,7 @@ impl OwnedSession {
 
     /// Tells the session whether earlier messages will still be unsettled when the next message is received.
     ///
-    /// While `has_earlier` is set, a redelivered message stays in the prefetch buffer, and no prefetch window is extended. Both actions would send `MarkDelivered`, which is cumulative. A lost connection would then cost each of the earlier messages a delivery attempt.
+    /// While `has_earlier` is set, a redelivered message stays in the prefetch buffer, and no prefetch window is extended. Receiving a redelivered message or extending a window would send `MarkDelivered`, which also applies to all earlier deliveries. A lost connection would then cost each of the earlier messages a delivery attempt.
     pub fn set_has_earlier(&self, has_earlier: bool) {
         for tracker in self.inner().state.lock().subscriptions.values_mut() {
             tracker.has_earlier = has_earlier;
@@ -222,7 +222,7 @@ impl OwnedSession {
         }
     }
 
-    /// Returns whether the session's own transaction has anything besides one consumer's deliveries.
+    /// Returns whether the session's own transaction contains more than the deliveries of one consumer, such as a send or a delivery of a second consumer.
     #[must_use]
     pub fn has_other_work(&self) -> bool {
         let state = self.inner().state.lock();
@@ -289,7 +289,7 @@ impl OwnedSession {
     /// Returns `true` if the caller should yield, so that the provider's task can transmit a flushed batch.
     ///
     /// # Errors
-    /// Fails if the session or its connection has ended, and a delivery is unsettled.
+    /// Fails if a delivery is still unsettled although the session or its connection has ended.
     #[inline]
     pub fn acknowledge(&self, first: &Delivery, last: &Delivery) -> Result<bool, JmsError> {
         let session = self.inner();
@@ -339,7 +339,7 @@ impl OwnedSession {
         // Flush while the deliveries still count as unsettled. Otherwise, a range of batched acks could cover them.
         session.flush_batch(subscription, tracker);
         let numbers: Vec<_> = numbers.map(|number| (number, tracker.unsettled.remove(number))).collect();
-        // A range must not span a delivery whose commit is under way.
+        // A delivery whose commit is in progress counts as settled and must not be requeued. Split the ranges at each settled delivery.
         for run in numbers.split(|(_, was_unsettled)| !was_unsettled) {
             let (Some(&(first, _)), Some(&(last, _))) = (run.first(), run.last()) else { continue };
             session.recall(subscription, tracker, last);
@@ -393,7 +393,7 @@ fn split<'a>(
 #[derive(Debug, Default)]
 pub(super) struct TurnWaits {
     waiters: usize,
-    /// When the first of the present waiters began to wait.
+    /// The time since which at least one operation has been waiting.
     since: Option<Instant>,
     earlier: Duration,
 }
@@ -494,8 +494,7 @@ impl SessionInner {
     fn take_back(&self, subscription: SubscriptionId, numbers: &[u64], error: &ProviderError) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
-            // If the close arrived after the rollback, the broker still waits for the outcome of these deliveries.
-            // Without a tracker, nothing else can release them.
+            // The consumer has closed. If the broker rolled the transaction back before it saw the close, it is still waiting for these deliveries to be settled. Release them here, because the session no longer tracks them.
             let cause = Cause::failed_commit(format!("the commit failed: {error}"), error.is_full());
             let kind = AckKind::Redelivered { delay: None, cause };
             drop(self.acknowledge(subscription, numbers[0], numbers[numbers.len() - 1], kind, None));

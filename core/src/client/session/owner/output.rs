@@ -242,7 +242,7 @@ impl SessionInner {
 
         let producer = self.anonymous_producer(state);
         let mut sequence = message.headers().message_id.as_ref().map_or(0, |id| id.sequence);
-        // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier sequence numbers.
+        // A broker may drop a send as a duplicate unless its sequence number is higher than all earlier sequence numbers. An output that is repeated or has been overtaken therefore needs a new id.
         if sequence <= state.last_sequence {
             let headers = Arc::make_mut(&mut message).headers_mut();
             let id = producer.next_message_id();
