@@ -112,7 +112,7 @@ impl Caller {
 
 /// The rules of `[management]` for the console.
 ///
-/// The policy never trusts a caller because of its address, not even on loopback. A proxy on the same machine connects from loopback, and so does a handler that calls a URL which a customer has chosen.
+/// The policy never trusts a caller because of its address, not even on loopback. A proxy on the same machine connects from loopback, so a remote caller can look local. A handler that calls a URL chosen by a customer can also connect from loopback.
 #[derive(Clone, Debug)]
 pub(crate) struct Policy {
     token: Option<Password>,
@@ -174,7 +174,7 @@ impl Policy {
         };
 
         if let Some(operator) = request.extensions().get::<Operator>() {
-            // The application may admit operators by their network, which a hostile page can reach through DNS rebinding.
+            // The application may admit everyone on a trusted network as an operator. A hostile web page can send requests from that network through DNS rebinding, so check the host.
             if !self.hosts.is_empty() {
                 self.check_host(request)?;
             }
@@ -193,14 +193,14 @@ impl Policy {
         };
 
         let checked = check_token(token, request);
-        // A page that has not signed in yet sends no token at all.
+        // A page that has not signed in yet sends no token at all. That is normal, so only a wrong token is logged.
         if checked.is_err() && request.headers().contains_key("authorization") {
             self.log.write(AuditKind::Refusal, "(unknown)", peer, "sign in with a wrong token");
         }
         checked.map(|()| caller(Identity::Token))
     }
 
-    /// Prevents DNS rebinding. A token needs no such check, because a browser does not send it to another host name.
+    /// Prevents DNS rebinding. A request with a token does not need this check, because a browser does not send the token to another host name.
     fn check_host(&self, request: &Request) -> ApiResult<()> {
         // HTTP/2 has the host in the URI.
         let host = header(request.headers(), "host").or(request.uri().host()).unwrap_or_default();
@@ -255,7 +255,7 @@ pub(crate) fn authorize(caller: &Caller, request: &Request) -> ApiResult<()> {
     if caller.is_read_only {
         return Err(ApiError::forbidden("the console is read-only"));
     }
-    // If a misplaced `?limit=` were ignored, an action that was meant for a few messages would affect all of them.
+    // Refuse a query string instead of ignoring it. If a caller put `limit` in the URL by mistake, an action that was meant for a few messages would otherwise affect all of them.
     if request.uri().query().is_some() {
         return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
     }

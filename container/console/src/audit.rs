@@ -24,8 +24,7 @@ pub(crate) enum AuditKind {
 }
 
 impl AuditKind {
-    /// Returns how many lines of this kind are written for one user in one window. Beyond that number, a line is written only
-    /// when the count is a power of two.
+    /// Returns how many lines of this kind are written for one user in one window. Further events are still counted, but a line is written only when their total reaches a power of two.
     fn full_lines(self) -> u64 {
         match self {
             Self::Change | Self::Receipt => u64::MAX,

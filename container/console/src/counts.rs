@@ -30,7 +30,7 @@ const CONCURRENCY: usize = 8;
 /// The maximum number of messages that are browsed to count a backlog. Browsing transfers the messages, and ActiveMQ shows a browser only one page of them.
 const MAX_BROWSED_MESSAGES: u64 = 200;
 const MAX_BROWSE_TIME: Duration = Duration::from_millis(300);
-/// How long a browsed count is reused.
+/// How long a count is reused if it was obtained by browsing the queue.
 const BROWSE_PAUSE: Duration = Duration::from_secs(5);
 /// The time until the next attempt, if the queue could not be browsed.
 const FAILED_BROWSE_PAUSE: Duration = Duration::from_secs(60);
@@ -50,14 +50,14 @@ impl Amount {
         Self { count, is_complete: true, is_shared: false }
     }
 
-    /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if a part is unknown.
+    /// Adds up the messages of `queue` that are running, retrying or due. Returns `None` if one of these counts is unknown.
     fn unfinished(queue: &QueueSummary) -> Option<Self> {
         let mut total = Self::of(queue, &[State::Waiting, State::Retrying, State::Running])?;
         total.count += queue.count(State::Scheduled)?.due;
         Some(total)
     }
 
-    /// Adds up the messages of `queue` in `states`. Returns `None` if a part is unknown.
+    /// Adds up the messages of `queue` in `states`. Returns `None` if the count for one of the states is unknown.
     fn of(queue: &QueueSummary, states: &[State]) -> Option<Self> {
         let mut total = Self::exactly(0);
         for state in states {
@@ -88,7 +88,7 @@ impl Count {
     }
 }
 
-/// Returns whether two summaries count the same dead letters. This happens if listeners share a queue on a broker that cannot tell their letters apart.
+/// Returns whether two summaries count the same dead letters. This happens if listeners share a queue on a broker that cannot tell their dead letters apart.
 fn count_the_same(first: &Causes, second: &Causes) -> bool {
     !first.can_list && !second.can_list && first.queues == second.queues
 }

@@ -179,7 +179,7 @@ impl Graph {
             return;
         }
 
-        // The counters do not tell from which part of a composite a message came.
+        // A composite destination has several members, and the counters do not record which member a message came from.
         let traffic = if destination.is_composite() { Traffic::default() } else { member.received };
         for input in destination.members() {
             self.add_edge(&Node::Destination(input.clone()), &node, EdgeKind::Receives, traffic);

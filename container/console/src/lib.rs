@@ -11,7 +11,7 @@
 //! | `meters` | Rates and latencies, measured in this process |
 //! | `instances` | The summaries of the other instances |
 //! | `view`, `redactor` | What is shown of a message |
-//! | `counts` | Backlogs and dead letters, asked of the broker while a console is open |
+//! | `counts` | Backlogs and dead letters, which are queried from the broker while a console is open |
 //! | `graph` | The nodes and edges of the flow |
 
 mod access;

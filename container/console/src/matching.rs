@@ -1,6 +1,8 @@
 //! Matches conditions against what an operator sees of a message.
 //!
-//! A value counts as masked if a redactor has changed it in any way. A masked value never equals the value in a condition. Matching the secret would confirm a guess at it, and matching the mask would select many different secrets.
+//! A value counts as masked if a redactor has changed it in any way. A masked value never equals the value in a condition.
+//!
+//! If conditions matched the secret, an operator could discover it by searching for guesses. If they matched the mask, one condition would select messages with many different secrets.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +14,7 @@ use crate::redactor::{MASK, text_of};
 
 /// The maximum number of fields of one payload that are offered as conditions.
 const MAX_OFFERED_FIELDS: usize = 5_000;
-/// The size of the largest payload whose fields are offered. The dialog formats no larger payload.
+/// The size of the largest payload whose fields are offered. The console's dialog does not format larger payloads either.
 const MAX_OFFERED_PAYLOAD_BYTES: usize = 200_000;
 /// The length of the longest offered value. Conditions must fit into a URL.
 const MAX_OFFERED_VALUE_BYTES: usize = 1_000;
@@ -33,8 +35,7 @@ impl View {
 
     pub(crate) fn meets(&self, condition: &Condition) -> bool {
         match condition {
-            // A search must not read the unredacted message. It would reveal which letters a
-            // secret shares with its mask.
+            // A search must not read the unredacted message. Its results would otherwise reveal which characters of the mask also occur in the secret.
             Condition::Search(text) => !text.contains(MASK) && condition.matches(&self.shown),
             _ => condition.matches(&self.shown) && condition.matches(&self.unredacted),
         }
@@ -109,7 +110,7 @@ fn children(json: &str) -> BTreeMap<String, &RawValue> {
     }
 }
 
-/// Compares two scalars. A redactor that writes the payload anew can escape a string differently.
+/// Compares two scalars. A redactor that serializes the payload again may escape the same string differently, so comparing the JSON text is not enough.
 fn is_same_scalar(left: &str, right: &str) -> bool {
     match (serde_json::from_str::<String>(left), serde_json::from_str::<String>(right)) {
         (Ok(left), Ok(right)) => left == right,

@@ -89,7 +89,7 @@ pub fn router(application: &Application) -> Router {
     assemble(Arc::new(GuardState { policy: installed.mounted_policy.clone(), service }))
 }
 
-/// The console on the management endpoint, which answers before the application has started.
+/// The console that the management endpoint serves. It answers requests even before the application has started.
 #[derive(Debug)]
 pub struct ServedConsole {
     guard_state: Arc<GuardState>,

@@ -29,7 +29,7 @@ use crate::view::Viewer;
 pub(crate) struct Service {
     /// The name of the program.
     pub(crate) name: String,
-    /// The name that tells this process from the service's other instances.
+    /// The name that distinguishes this process from the service's other instances.
     pub(crate) instance: String,
     pub(crate) clock: Clock,
     pub(crate) started_at: Instant,

@@ -13,9 +13,9 @@ use crate::matching::View;
 use crate::redactor::{MASK, Redactor, bytes_of};
 
 const PREVIEW_BYTES: usize = 200;
-/// The number of bytes that a preview keeps at each end of a prefix that several messages share.
+/// If several messages start with the same prefix, their previews omit the middle of that prefix. This many bytes are kept at each end of the prefix.
 const SHARED_BYTES: usize = 20;
-/// How long one request waits for a schema registry in all.
+/// The total time that one request may spend waiting for a schema registry.
 const SCHEMA_TIMEOUT: Duration = Duration::from_secs(3);
 /// The length of the Schema Registry's framing: a marker and the schema's id.
 const FRAME_BYTES: usize = 5;
@@ -32,7 +32,7 @@ impl<'a> Viewer<'a> {
         Self { redactors, converter, deadline: Instant::now() + SCHEMA_TIMEOUT }
     }
 
-    /// Returns whether each view is the message as it is stored.
+    /// Returns whether messages are shown exactly as they are stored, without decoding or redaction.
     pub(crate) fn is_verbatim(&self) -> bool {
         self.redactors.is_empty() && self.converter.as_ref().is_none_or(|it| it.schemas().is_none())
     }
@@ -54,7 +54,7 @@ impl<'a> Viewer<'a> {
             None if !self.redactors.is_empty() && is_framed(message.body()) => Body::text(MASK),
             None => message.body().clone(),
         };
-        // The view is a new message. A clone would be read-only, and would also keep the unredacted encoding of its protocol.
+        // The view is a new message. A clone would be read-only, and would also keep the original's wire encoding, which is not redacted.
         let mut view = Message::new(body);
         view.headers_mut().clone_from(message.headers());
         view.properties_mut_unchecked().clone_from(message.properties());
@@ -76,7 +76,7 @@ impl<'a> Viewer<'a> {
         }
     }
 
-    /// Returns the body as JSON, if only its schema makes it readable.
+    /// Decodes a body that cannot be read without its schema, and returns it as JSON.
     fn decode(&self, message: &Message) -> Option<Body> {
         let converter = self.converter.as_ref()?;
         if converter.schemas().is_none() || !is_framed(message.body()) {
@@ -108,7 +108,7 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     sorted.dedup();
 
     let preview = |body: &[u8]| {
-        // The bodies that share the longest beginning with this one are its neighbours.
+        // In sorted order, the body that shares the longest prefix with this body is one of its two neighbours.
         let place = sorted.partition_point(|other| *other < body);
         let neighbours = sorted[..place].last().into_iter().chain(sorted.get(place + 1));
         let shared =
@@ -128,7 +128,7 @@ pub(crate) fn previews(views: &[Message]) -> Vec<Option<String>> {
     bodies.iter().map(|body| body.map(preview)).collect()
 }
 
-/// Returns the first `length` bytes as text, without the characters that the cuts have split.
+/// Returns the first `length` bytes as text. A multi-byte character that was cut in half at either end is left out.
 fn text(bytes: &[u8], length: usize) -> String {
     String::from_utf8_lossy(&bytes[..bytes.len().min(length)])
         .trim_matches(char::REPLACEMENT_CHARACTER)

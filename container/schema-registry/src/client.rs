@@ -114,7 +114,7 @@ impl Client {
 
     pub(crate) fn schema(&self, id: i32) -> Result<Format, Failure> {
         if id < 0 {
-            // The registry's answer to a negative id would look like the answer to a wrong URL.
+            // Reject a negative id without asking the registry, whose answer would look as if its URL were wrong.
             return Err(Failure::Refused(format!("{id} is not the id of a schema")));
         }
         self.parse(self.call(&format!("/schemas/ids/{id}"), None)?)

@@ -73,7 +73,7 @@ impl MessageConverter for RegistryConverter {
                 .read(frame.payload, visit)
                 .map_err(|(path, reason)| unreadable(message, &frame, reason).at(path)),
             (frame, Format::Json) => {
-                // The copy keeps the headers, with which an error names the message.
+                // Clone the message to keep its headers, so that a conversion error can identify the message.
                 let mut plain = message.clone();
                 plain.clear_body();
                 *plain.body_mut()? = Body::bytes(frame.payload.to_vec());

@@ -26,7 +26,7 @@ inventory::submit!(&SchemaRegistry as &dyn Extension);
 fn prepare(keys: BeanSettings, is_test: bool) -> Result<BeanConstructor, BeanBuildError> {
     let mut settings = Settings::read(keys)?;
     if is_test {
-        // A developer's machine does not have the TLS files that are used in production.
+        // A test ignores the TLS settings, because a developer's machine does not have the files that production uses.
         settings.tls = TlsSettings::default();
     }
     let client = Client::new(&settings).map_err(|error| invalid(&["tls"], &error.to_string()))?;

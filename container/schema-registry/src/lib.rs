@@ -3,8 +3,7 @@
 //! Applications do not call this crate. They enable the `schema-registry` feature of `corriere` and configure the
 //! converter. The "Avro and the Schema Registry" chapter of the user guide describes the behaviour.
 //!
-//! A conversion cannot wait for the network. The `writers` therefore get their ids at startup, and a listener or a template
-//! fills the `cache` with a message's schema before it converts the message.
+//! A conversion is synchronous, so it cannot wait for the registry. For sending, the `writers` therefore fetch their schema ids at startup. For receiving, a listener or a template loads a message's schema into the `cache` before it converts the message.
 
 mod avro;
 mod cache;

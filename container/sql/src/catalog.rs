@@ -175,7 +175,7 @@ impl Source for Rows {
 
 /// Returns a coarse filter that the database can apply. Every message that meets `condition` passes the filter.
 ///
-/// Without the filter, finding a flood of matching messages would require reading the whole backlog in front of them.
+/// Without the filter, this process would have to read every earlier message of the queue before it reached the matches.
 fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
     match condition {
@@ -193,7 +193,7 @@ fn prefilter(condition: &Condition) -> Option<Prefilter<'_>> {
 
 fn describe(row: MessageRow) -> QueuedMessage {
     let mut message = QueuedMessage::new(row.id.to_string(), row.message);
-    // A dead letter is a new row, whose headers describe the failure.
+    // Dead-lettering inserts a new row, so the error of a dead letter comes from its properties instead of the row's columns.
     let cause = message.message.properties().get(dead_letter::CAUSE).and_then(Value::as_str);
     message.last_error = row.last_error.or_else(|| cause.map(str::to_owned));
     message.attempts =

@@ -67,7 +67,7 @@ impl LetterTable for DeadLetterTable {
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         for letter in letters {
             let Columns { cause_hash, failed_at, cause, native_record, message } = Columns::of(letter)?;
-            // A crash before the acknowledgement delivers the dead letter again, and the unique key filters out that duplicate. Two dead letters that only look alike must both be kept, so the key includes a copy number.
+            // If the process crashes before it acknowledges a dead letter, the broker delivers the dead letter again. The unique key filters out that duplicate. However, two dead letters in one batch can have the same identity and time, and both must be kept. The key therefore includes a copy number.
             let identity = identity::of(letter).unwrap_or_else(|| ConnectionId::unique().to_string());
             let key = format!("{owner} {identity} {failed_at}");
             let copy = *copies.entry(key.clone()).and_modify(|copy| *copy += 1).or_default();

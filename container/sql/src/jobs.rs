@@ -1,4 +1,6 @@
-//! Keeps a job's progress in `corriere_jobs`, and sends each occurrence in the transaction that claims it.
+//! Stores each recurring job's progress in `corriere_jobs`.
+//!
+//! An *occurrence* is one scheduled run of a job. A single transaction records the occurrence and sends the message that triggers it.
 
 use std::sync::Arc;
 
@@ -121,7 +123,7 @@ impl JobRow {
 
     async fn advance(&self, previous: Timestamp, occurrence: Timestamp) -> sqlx::Result<()> {
         let mut message = message_for(occurrence);
-        // The id becomes the inbox key, so an occurrence takes effect once even if clocks disagree by hours.
+        // The id is derived from the scheduled time, and becomes the inbox key. An occurrence therefore takes effect once, even if the instances' clocks differ by hours.
         let id = MessageId::new("ID:job".into(), occurrence.0);
         set_send_headers(&mut message, &self.queue, &id, &SendOptions::default(), occurrence);
 

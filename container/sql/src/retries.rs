@@ -73,7 +73,7 @@ struct NextDueTimes {
     delays: BTreeMap<String, i64>,
 }
 
-/// A due message that no lease covers.
+/// A due message that no instance has claimed under a valid lease.
 struct DueRow {
     id: i64,
     /// The id of the ended lease that last held the row. It is empty if the row has no holder.
@@ -146,7 +146,7 @@ impl Retries {
         Ok(rows.iter().map(decode).collect::<sqlx::Result<_>>()?)
     }
 
-    /// Returns up to `limit` due messages of `owner` that no lease covers.
+    /// Returns up to `limit` due messages of `owner` that are not claimed under a valid lease.
     async fn find_due(&self, owner: &str, limit: usize, for_batch: bool) -> Result<Vec<DueRow>> {
         // In a subquery, the current time is a constant, so the database can search the index with it.
         let select = self.database.statement(&format!(
@@ -167,7 +167,7 @@ impl Retries {
         Ok(due)
     }
 
-    /// Applies an operator's `change` to each message in `ids` that no lease covers. Returns the number of changed messages.
+    /// Applies an operator's `change` to each message in `ids` that is not claimed under a valid lease. Returns the number of changed messages.
     async fn change_waiting(&self, change: &str, owner: &str, ids: &[u64]) -> Result<u64> {
         let change = format!("{change} WHERE source = ? {} AND {}", has_id_among(ids), has_no_lease());
         // Each list of ids makes a different statement, and these statements must not fill the connection's cache.
@@ -197,7 +197,7 @@ impl RetryStore for Retries {
                 .bind(stored.body.to_vec());
         }
 
-        // A caller that times out keeps its messages. The explicit transaction makes sure that an insert that finishes after the timeout is rolled back.
+        // A caller that times out assumes that nothing was stored, and keeps its messages. An insert that finishes after the timeout must therefore be rolled back, which needs an explicit transaction.
         let mut transaction = self.database.begin(BEGIN_WRITE).await?;
         insert.execute(&mut *transaction).await?;
         transaction.commit().await?;
@@ -376,7 +376,7 @@ fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.min(MAX_DELAY).as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Returns the condition that no lease covers a row.
+/// Returns an SQL condition that selects the rows that are not claimed under a valid lease.
 fn has_no_lease() -> String {
     format!("(holder = '' OR holder NOT IN (SELECT name {LEASE_ROWS}))")
 }

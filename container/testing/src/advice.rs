@@ -1,7 +1,6 @@
 //! Tells the author of a test why a fault matters, and what to do about it.
 //!
-//! One fault can make one service repeat work and another lose it, and the remedies differ. Comparing the effects of the
-//! affected message with its effects in a run without a fault shows whether work was repeated or lost.
+//! Depending on how a service is written, the same fault can make it repeat work or lose work. The two problems need different remedies. Comparing the effects of the affected message with its effects in a run without a fault shows whether work was repeated or lost.
 
 use std::cmp::Ordering;
 

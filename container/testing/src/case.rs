@@ -3,8 +3,9 @@
 //! Listeners run in parallel, so a step has no fixed position in a run. A step is named by its owner, its kind, and the
 //! number of messages that have taken this step before.
 //!
-//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. The stages are numbered from 1.
-//! Reports and the guide call a stage a step of the test.
+//! The test itself runs in stages, each of which ends when `idle` or `settled` returns. The stages are numbered from 1. In reports and in the guide, a stage is called a "step of the test".
+//!
+//! A *late retry* is a retry that waits until a later stage, so that the messages of that stage can overtake it.
 
 use std::fmt;
 
@@ -12,7 +13,7 @@ use std::fmt;
 pub(super) const OUTBOX: &str = "outbox";
 /// The owner of the steps that [`RunningTestApp::call`](crate::RunningTestApp::call) covers.
 pub(super) const CALLER: &str = "caller";
-/// The owner of the outside calls that the application makes apart from its handlers.
+/// The owner of the outside calls that the application makes from code other than its handlers.
 pub(super) const BACKGROUND: &str = "background";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

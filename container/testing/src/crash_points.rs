@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use super::case::{FaultKind, StepKind, Timing};
 use super::run::{CallId, TestRun};
 
-/// The faults that an outside call can get before its effect. The list includes a timeout, so that the application cannot take a timeout as proof that the effect has happened.
+/// The faults that an outside call can get before its effect. The list includes a timeout, to catch an application that assumes that a timed-out call has taken effect.
 const FAULTS_BEFORE_EFFECT: [(FaultKind, Timing); 3] = [
     (FaultKind::Crash, Timing::Before),
     (FaultKind::Error, Timing::Before),
@@ -141,7 +141,7 @@ impl Wake for Wakeup {
         if Handle::try_current().is_ok() {
             *self.cause.lock() = Some(StepKind::Await);
         } else {
-            // A thread's late wakeup must not hide a suspension that every run has.
+            // Do not overwrite `Await`. That kind of suspension occurs in every run, so it must be counted even if another thread wakes the handler afterwards.
             self.cause.lock().get_or_insert(StepKind::ThreadAwait);
         }
         let task = self.task.lock().clone();

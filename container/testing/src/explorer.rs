@@ -64,7 +64,7 @@ struct Explorer<'a> {
     name: &'a str,
     body: Body<'a>,
     baseline: Baseline,
-    /// The effects that the call of each step has without a fault.
+    /// For each step, the effects of the call that it belongs to, in a run without a fault.
     effects: HashMap<StepId, Vec<String>>,
     /// The number of runs that have passed so far.
     passed: usize,
@@ -84,7 +84,7 @@ impl Explorer<'_> {
             Vec::from_iter(first.cases.iter().chain(&second.cases).filter(|case| known.insert(*case)));
         // If some cases must be left out, the cases at each listener's first messages are the most useful.
         cases.sort_by_key(|case| case.step.number);
-        // A further failed attempt would upset a test that counts the attempts.
+        // Skip the `retry` fault for listeners that the test makes retry on purpose. Such a test may count the attempts, and an extra failure would change the count.
         let (skipped_retries, cases): (Vec<_>, Vec<_>) = cases
             .into_iter()
             .partition(|case| case.kind == FaultKind::Retry && self.baseline.has_retries(&case.step.owner));
@@ -102,7 +102,7 @@ impl Explorer<'_> {
                 if record.fault.is_some() {
                     struck.push(case);
                 } else if !matches!(case.step.action, StepKind::Await | StepKind::ThreadAwait) {
-                    // A missing suspension is normal, because code does not suspend for an answer that is already there.
+                    // It is normal for a run to miss a suspension, because an `.await` does not suspend if its result is already available.
                     unreached += 1;
                 }
             }

@@ -67,7 +67,7 @@ impl Groups {
         group.map_or(destination, |group| &group.source).clone()
     }
 
-    /// Addresses a message that is being sent to each copy of its queue.
+    /// Adds all copies of the queue to the destination of an outgoing message, so that every group receives the message.
     pub(super) fn spread(&self, message: &mut Arc<Message>) {
         let groups = self.0.lock();
         let members =

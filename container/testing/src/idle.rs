@@ -117,7 +117,7 @@ impl RunningTestApp {
         }
     }
 
-    /// Repeats `wait` after a crash has replaced the application, and after each delay that the fault has caused.
+    /// Runs `wait` until the injected fault is over. The wait starts again after a crash has replaced the application, and after each delay that the fault has caused.
     async fn outlast_fault<F: Future>(&self, wait: impl Fn() -> F) -> F::Output {
         let run = self.run();
         let _delays = run.keep_delays();

@@ -1,13 +1,13 @@
-//! The connection of a test with `faults`. It shows each command to the run, and carries out the run's fault.
+//! The connection of a test with `faults`. It reports each command to the `TestRun`, and carries out the run's fault.
 //!
-//! A real outage also affects all other work in progress, in a different way each time. An injected outage affects only the step that its case names. This makes a run repeatable, and lets the rest of the test go as planned. An injected outage has four steps:
+//! A real outage also affects all other work in progress, in a different way each time. An injected outage affects only the step that its case names. This makes a run repeatable, and lets the rest of the test go as planned. An injected outage has four phases:
 //!
 //! 1. The affected worker's commands get no answer. No further handler starts on the connection.
 //! 2. The other workers finish their messages.
 //! 3. The broker takes back the unsettled messages, and flags them as redelivered. They are not delayed and do not use up an attempt, unless the case is a late retry.
 //! 4. The application learns of the loss, and reconnects.
 //!
-//! In a crash, the `supervisor` takes these steps for all connections.
+//! In a crash, the `supervisor` goes through these phases for all connections.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -29,9 +29,9 @@ use super::run::{
     CallId, InjectedFault, Operation, RECOVERY_POLL_INTERVAL, RETRY_DELAY, TestRun, ThreadRole, sent_to,
 };
 
-/// How long the loss of a connection waits for the other workers to finish. The wait needs a limit, because they may be waiting for the affected worker.
+/// How long an injected outage waits for the other workers to finish. The wait needs a limit, because they may be waiting for the affected worker.
 const MAX_OTHER_WORKERS_WAIT: Duration = Duration::from_secs(1);
-/// How long the loss of a connection waits for the broker's answer. The wait needs a limit, because the broker may be full.
+/// How long an injected outage waits for the broker's answer. The wait needs a limit, because the broker may be full.
 const MAX_BROKER_WAIT: Duration = Duration::from_secs(5);
 const CONNECTION_LOST: &str = "the connection was lost";
 
@@ -85,7 +85,7 @@ enum ConnectionPhase {
 struct PendingTransaction {
     /// The destination of the latest send.
     destination: Option<Destination>,
-    /// The transaction's acknowledgements. They are held back until the commit, so that a fault can commit without them.
+    /// The transaction's acknowledgements. They are held back until the commit, so that a fault can commit the sends without the acknowledgements.
     acks: Vec<Ack>,
 }
 
@@ -272,7 +272,7 @@ impl Link {
                     Command::Acknowledge(ack),
                 );
             }
-            // An error handler may have chosen a delay.
+            // If the fault caused this redelivery, replace its delay. An error handler may have chosen a delay that the test does not expect.
             (AckKind::Redelivered { cause, .. }, None) => match self.run.on_release(&self.id, messages) {
                 Some(call) if self.run.delays_retry(call) => {
                     ack.kind = AckKind::Redelivered { delay: Some(RETRY_DELAY), cause: cause.clone() }

@@ -191,7 +191,7 @@ impl TestApp {
     /// | `error` | An [`outside_call`] is refused |
     /// | `timeout` | An [`outside_call`] times out, before or after its effect |
     ///
-    /// Turning off `repeat` also turns off the other faults that would make a `call` repeat its work: crashes, and any fault after one of the call's steps has taken effect.
+    /// Some other faults also make a `call` run again: crashes, and any fault that strikes after one of the call's steps, such as a send, has taken effect. Turning off `repeat` turns off these faults for the `call` too.
     ///
     /// # Panics
     /// Panics if the name is unknown.
@@ -308,7 +308,7 @@ impl TestApp {
         RunningTestApp::new(Arc::new(setup).start(SimFileSystem::new(), "").await)
     }
 
-    /// Returns whether queues in PostgreSQL would be in the application's own database. Always returns `false` if there are several data `sources`.
+    /// Returns whether the application's queues, if they are in PostgreSQL, share a database with its data source. Always returns `false` if there are several data `sources`.
     fn shares_database(&self, sources: &[String]) -> bool {
         match (sources.len(), &self.production) {
             (0, _) | (1, Production::Named(_)) => true,

@@ -22,8 +22,7 @@ use super::case::{FaultKind, StepKind, Timing};
 use super::crash_points::run_until_crash;
 use super::run::{BegunCall, CallId, RETRY_DELAY, TestRun};
 
-/// The disposition of a message that the fault has interrupted. The fault must cost the message neither time nor an
-/// attempt, or it would change what the test expects of later retries.
+/// The disposition of a message that the fault has interrupted. The message is redelivered at once, without using up an attempt. Otherwise, the timing and the number of its later retries would differ from what the test expects.
 const RETRY_AT_ONCE: Disposition = Disposition::Postpone { delay: Duration::ZERO };
 const DATABASE_LOST: &str = "connection to the database lost";
 const TEMPORARY_FAILURE: &str = "a temporary error";
@@ -73,7 +72,7 @@ impl Middleware for CallProbe {
             return self.retry(invocation, JmsError::Provider(ProviderError::ConnectionLost).into());
         }
 
-        // The messages of a failed batch return at once, so nothing would overtake them.
+        // A batch gets no `retry` fault. Its messages would be redelivered at once, so no other message could overtake them.
         if is_retriable
             && invocation.deliveries().len() == 1
             && run.take_step(id, StepKind::Attempt, &[(FaultKind::Retry, Timing::Before)]).is_some()
@@ -137,7 +136,7 @@ impl CallProbe {
         }
 
         let shortened = match error.disposition() {
-            // A batch keeps its error, so that it comes again in parts, as it would in production. That costs no attempt.
+            // Leave the error of a batch unchanged, so that its messages are redelivered in smaller batches, as in production. This does not use up an attempt.
             Disposition::Redeliver { .. } if invocation.deliveries().len() > 1 => {
                 self.run.skip_pause(invocation.listener());
                 return Outcome::Failed(error);

@@ -35,7 +35,7 @@ pub(super) fn with_fault(
         );
     }
 
-    // A message that is left behind has its own advice, unless it has failed because it has overtaken another.
+    // If a message was left failing, the report already has advice for it. Add the fault's advice in that case only if the message failed because it overtook another message.
     if left_behind.is_none() || case.accepted_as() == FaultKind::Retry {
         text += &format!("\n{}", advice(case, record, expected));
     }
@@ -152,7 +152,7 @@ fn describe_fault(case: &Case, position: &Position) -> String {
         StepKind::Return => format!("{who} returns for the {nth} time"),
         StepKind::OutsideCall | StepKind::OutsideAnswer => outside_call,
         StepKind::Await | StepKind::ThreadAwait => {
-            // A future does not reveal where it has suspended, so the latest event is the nearest place that has a name.
+            // A future does not reveal where it has suspended, so the report describes the place by the last event before it.
             let cause = if *action == StepKind::Await { "" } else { " on SQLite or another thread" };
             return format!(
                 "{fault} while {who} waits at an `.await`{cause}, for the {} time since it {}",

@@ -205,7 +205,7 @@ impl Setup {
     }
 }
 
-/// Waits until a listener has subscribed, if the listener believes that its broker is remote.
+/// Waits until a listener has subscribed, if the test broker stands in for a remote broker.
 ///
 /// The application's startup does not wait for such a listener, because a remote broker may be down for a long time.
 async fn wait_for_remote_listener(

@@ -141,7 +141,7 @@ impl StandIn for StandIns {
         let rules = match (&self.production, own_rules) {
             (Production::Configured, own) => own?,
             (Production::Corriere, _) => None,
-            // The configured URL may have options, such as a size limit.
+            // If the configured URL names the same broker, prefer its rules, because the URL may have options such as a size limit.
             (Production::Named(named), Ok(Some(own))) if own.broker() == named.broker() => Some(own),
             (Production::Named(named), _) => Some(named.clone()),
         };
@@ -153,7 +153,7 @@ impl StandIn for StandIns {
             None => self.register(Arc::clone(&self.faults)),
         };
         let factory = configured.for_broker(&url);
-        // A worker that settles each message before the next takes the same steps in every run.
+        // In a test with `faults`, make each worker settle a message before it starts the next. The worker then takes the same steps in every run.
         Ok(if self.run.is_recording { factory.waiting_for_acks() } else { factory })
     }
 }

@@ -58,7 +58,7 @@ impl Context {
     /// Returns `true` once the connection has been closed, dropped or lost.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        // The application learns of a failure under this lock, before the token is cancelled.
+        // Check the sink as well as the token. The application is told of a failure under the sink's lock, before the token is cancelled.
         self.sink.lock().is_none() || self.ended.is_cancelled()
     }
 

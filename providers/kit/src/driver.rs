@@ -40,7 +40,7 @@ pub trait Driver: Debug + Send + Sync + 'static {
     /// changing. Default: `Some(250)`.
     const PREFETCH: Option<u32> = Some(250);
 
-    /// Whether the broker may drop a message that is returned to it too often.
+    /// Whether the broker may drop a message that consumers requeue too often.
     ///
     /// If `true`, a listener's prefetch starts at 1. It grows to [`Self::PREFETCH`] while the
     /// handler succeeds quickly. See also [`Receiver::keeps_messages`]. Default: `false`.
@@ -208,9 +208,7 @@ pub trait Link: Send + Sync + 'static {
 
     /// Encodes an acknowledgement that is part of a transaction.
     ///
-    /// The kit calls this method only if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS).
-    /// Return `None` if the acknowledgement has nothing left to do at the broker. After the commit,
-    /// the kit still passes the tag to [`Receiver::acknowledge`].
+    /// The kit calls this method only if the link [has atomic commits](Self::HAS_ATOMIC_COMMITS). Return `None` if the broker no longer needs the acknowledgement, for example because the message is already deleted. After the commit, the kit still passes the tag to [`Receiver::acknowledge`].
     fn encode_ack(&self, _tag: &<Self::Receiver as Receiver>::Tag) -> Option<Self::Record> {
         None
     }
@@ -338,8 +336,7 @@ pub struct Failed<'a, Tag> {
     pub subscribed: &'a Destination,
     /// The receiver's tag for the message.
     ///
-    /// The tag is `None` if the message had already left the broker, and waited for its last
-    /// attempt in a data source.
+    /// The tag is `None` for a stored retry. Such a message has waited for its last attempt in the application's database, so the broker no longer has it.
     pub tag: Option<&'a Tag>,
 }
 
@@ -479,9 +476,7 @@ pub trait Receiver: Send + 'static {
 
     /// Returns `true` if a listener should keep its messages until it stops.
     ///
-    /// This is for a broker on which each return harms a message (see [`Driver::LIMITS_RETURNS`]).
-    /// The kit then does not release the messages when the listener is paused or its circuit
-    /// breaker opens. Default: `false`.
+    /// This is for a broker that limits how often a message may be requeued (see [`Driver::LIMITS_RETURNS`]). The kit then does not release the messages when the listener is paused or its circuit breaker opens. Default: `false`.
     fn keeps_messages(&self) -> bool {
         false
     }
@@ -530,8 +525,7 @@ pub trait Receiver: Send + 'static {
 
     /// Returns `true` if the receiver should stay open although it has no consumers.
     ///
-    /// This helps if opening a receiver is slow, because a template may soon receive again. The kit
-    /// repeats the question each time that [`Self::receive`] returns. Default: `false`.
+    /// This helps if opening a receiver is slow, because a template may soon receive again. The kit calls this method again each time that [`Self::receive`] returns. Default: `false`.
     fn lingers(&self) -> bool {
         false
     }
@@ -540,8 +534,11 @@ pub trait Receiver: Send + 'static {
     ///
     /// Returns `false` if the broker cannot do that. The message then waits in the window.
     ///
-    /// The kit calls this method only if the failure counts as an attempt, the message has no
-    /// ordering key, and no other message has to wait for it.
+    /// The kit calls this method only if all of these conditions hold:
+    ///
+    /// - The failure counts as an attempt.
+    /// - The message has no ordering key.
+    /// - No other message has to wait for this message.
     async fn retry_later(&mut self, _tag: &Self::Tag, _delay: Duration) -> Result<bool, ProviderError> {
         Ok(false)
     }

@@ -18,8 +18,7 @@ use tokio::time::sleep;
 use crate::context::Context;
 
 const TICK: Duration = Duration::from_secs(1);
-/// A receiver's consumers are down after this many ticks without a confirmation, or when a single
-/// call to the receiver takes this many ticks.
+/// A receiver's consumers are reported as down after this many ticks without a call to `Health::confirm`, or when a single call to the receiver takes this many ticks.
 const TICKS_UNTIL_DOWN: u32 = 10;
 /// The ticks without an answer from the broker after which the kit ends the connection.
 const TICKS_UNTIL_RECONNECT: u32 = 30;
@@ -53,7 +52,7 @@ struct State {
     unconfirmed_ticks: u32,
     unanswered_ticks: u32,
     ticks_in_call: u32,
-    /// Why the latest check has not confirmed the receiver.
+    /// The reason why the receiver's latest health check has failed.
     doubt: Option<String>,
     /// The error that ended the previous receiver. It is reported until the current receiver
     /// confirms its health.

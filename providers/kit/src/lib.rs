@@ -10,7 +10,7 @@
 //!
 //! - The *router* executes commands in submission order and buffers transactions.
 //! - The *publisher* sends messages and waits for their confirms.
-//! - A *source* consumes one queue or subscription on behalf of all of the connection's consumers of it.
+//! - A *source* receives from one queue or subscription, and distributes its messages among the connection's consumers.
 //!
 //! The kit never reconnects. It only reports that a connection is lost. The listener container, the
 //! template or the `failover:` provider then opens a new connection.

@@ -32,9 +32,9 @@ pub const REPLY_TO: &str = "jms-reply-to";
 pub const TIMESTAMP: &str = "jms-timestamp";
 /// The header for the time at which the message expires, in milliseconds since 1970.
 pub const EXPIRATION: &str = "jms-expiration";
-/// The header for the name of the destination that the message's ids were written for.
+/// The header for the name of the destination to which the message was sent when it got its ids.
 ///
-/// In any other destination, those ids do not identify the message.
+/// Another program may copy the headers to a message for a different destination. This header reveals that the copied ids do not identify that message.
 pub const DESTINATION: &str = "jms-destination";
 const PRESERVED_ID: &str = "jms-preserved-id";
 const MESSAGE_TYPE: &str = "jms-type";
@@ -65,7 +65,7 @@ pub struct Record {
     pub payload: Bytes,
 }
 
-/// The changes that turn the raw headers of a received record into those of an altered copy.
+/// The changes to make to a received record's raw headers, in order to send a modified copy of the record.
 #[derive(Clone, Debug, Default)]
 pub struct Amendment {
     /// The names of the raw headers to leave out.
@@ -117,7 +117,7 @@ pub fn amend<'a>(
     let mut before = describe(original);
     let mut after = describe(changed);
     if changed.original_destination().is_some() {
-        // The ids of a dead letter are still those that were written for its source.
+        // A dead letter keeps the ids of the original message, so it also keeps the original's `DESTINATION` header.
         after.remove(DESTINATION);
         after.extend(before.get_key_value(DESTINATION).map(|(name, entry)| (name.clone(), entry.clone())));
     } else {
@@ -141,7 +141,7 @@ pub fn amend<'a>(
     let mut types = Vec::from_iter(old_types.split(',').filter(is_kept).map(str::to_owned));
 
     for &name in &differing {
-        // Another client does not escape its names.
+        // Other clients do not percent-encode their header names, so the raw header may have the unescaped name.
         let unescaped = percent_decode_str(name).decode_utf8_lossy();
         amendment.removed.extend((unescaped != name).then(|| unescaped.into_owned()));
         amendment.removed.push(name.to_owned());
@@ -153,8 +153,7 @@ pub fn amend<'a>(
 
     let own_id = before.get(MESSAGE_ID).map(|(_, id)| id.as_bytes());
     if find(DESTINATION).is_some() && find(MESSAGE_ID) != own_id && !differing.contains(MESSAGE_ID) {
-        // The raw ids were copied from another destination. Append the ids that identified the
-        // original, because a later header takes precedence.
+        // The ids in the raw headers were copied from another destination, so they do not identify this message. Append the ids under which the message was received. They override the copied ids, because a later header takes precedence.
         for name in [DESTINATION, MESSAGE_ID, PRESERVED_ID] {
             amendment.added.extend(after.get(name).map(|(_, text)| (name.into(), text.clone())));
         }
@@ -206,7 +205,7 @@ fn decode_at(destination: Option<Destination>, headers: &[(&str, &[u8])], payloa
         }
         let (name, value) = match (str::from_utf8(bytes), types.get(name)) {
             (Err(_), _) => (Cow::Borrowed(name), Value::Bytes(Bytes::copy_from_slice(bytes))),
-            // Most headers end here, without the allocation of a value.
+            // Most headers are handled by this arm, which avoids allocating a value.
             (Ok(text), None) if set_jms_header(&mut jms_headers, name, text).is_some() => continue,
             (Ok(text), None) => (Cow::Borrowed(name), Value::from(text)),
             (Ok(text), Some(type_name)) => (

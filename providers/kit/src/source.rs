@@ -296,7 +296,7 @@ impl<L: Link> Task<L> {
             Request::Command(command, confirmer) => (command, confirmer),
             Request::EncodeAck(ack, records) => {
                 let tags = self.window.covered_tags(&ack).into_iter();
-                // The commit may have timed out.
+                // Ignore a closed channel, because the commit may have timed out.
                 let _ = records.send(tags.filter_map(|tag| self.config.link.encode_ack(tag)).collect());
                 return Ok(());
             }
@@ -416,7 +416,7 @@ impl<L: Link> Task<L> {
         let tags = take(&mut self.window.backlog.acks);
         if !tags.is_empty() {
             self.receiver.acknowledge(tags, &mut self.window).await?;
-            // A message that must run alone has waited for these acks.
+            // Dispatch again, because a message that must run alone may have been waiting for these acks.
             self.window.dispatch(Instant::now());
             self.deliver();
         }
@@ -465,9 +465,7 @@ impl<L: Link> Task<L> {
             self.receiver.postpone(message);
         }
 
-        // Only the broker knows whether a message has been replaced, so a replaceable message must
-        // return to it. If such a message is still delayed here, its consumer waits for it. The
-        // messages behind it therefore return with it.
+        // A later send with the same replace key may have replaced a failed message. Only the broker knows, so the message must return to the broker before its retry. If the message is still delayed here, its consumer is waiting for it to keep the order. The messages behind it must therefore return to the broker too.
         let backlog = &mut self.window.backlog;
         if replaceable.into_iter().any(|(due, arrival)| backlog.delayed_message(due, arrival).is_some()) {
             followers.extend(backlog.take_unkeyed());
@@ -600,7 +598,7 @@ impl<L: Link> Task<L> {
         // A message of a private subscription, such as a late reply, would have been deleted with
         // the subscription anyway.
         let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
-        // The delivery mode matters only for an expired message, because many native clients never set it.
+        // A non-persistent message is discarded only if it has expired, and not if it has failed. Many of the broker's own clients never set the delivery mode, so it does not show that a message is unimportant.
         let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
         if subscription.destination.is_temporary() || is_obsolete {
             if is_expired {

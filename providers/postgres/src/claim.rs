@@ -1,4 +1,4 @@
-//! The claimed rows of a connection.
+//! Tracks the rows that a connection has *claimed*, that is, marked in the database as belonging to one of its consumers.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -49,13 +49,12 @@ impl Client {
 
     /// Returns whether the client should keep retrying through an outage.
     ///
-    /// It should if ending the connection would cost it claimed messages or a subscription. A
-    /// template's connection has neither.
+    /// Retrying is worthwhile if the client would lose claimed messages or a subscription by ending its connection. A template's connection has neither.
     pub(crate) fn waits_out_outages(&self) -> bool {
         !self.claims.is_empty() || (self.is_listening() && !self.context.is_closing())
     }
 
-    /// Converts the failure of a statement that is not repeated. An outage also ends the connection.
+    /// Converts the failure of a statement that will not be retried into a provider error. If the failure is an outage, this method also ends the provider connection.
     pub(crate) fn error(&self, failure: impl Into<Failure>) -> ProviderError {
         let failure = failure.into();
         let reason = failure.to_string();

@@ -116,7 +116,7 @@ impl Database {
         }
     }
 
-    /// Runs a statement once. If the failure ends the session, the statement may have committed, or may still do so.
+    /// Runs a statement once. If the database connection fails, the statement may have committed, or may still do so.
     pub(crate) async fn fetch_within(
         self: &Arc<Self>,
         limit: Duration,

@@ -39,7 +39,7 @@ impl Failure {
         self.code().is_some_and(|code| prefixes.iter().any(|prefix| code.starts_with(prefix)))
     }
 
-    /// Returns whether the session is of no further use, and the outcome of the statement unknown.
+    /// Returns whether the database connection has become unusable. In that case, it is unknown whether the statement has taken effect.
     pub(crate) fn ends_session(&self) -> bool {
         match self {
             Self::Sql(sqlx::Error::Encode(_)) => false,
@@ -61,14 +61,15 @@ impl Failure {
         }
     }
 
-    /// Returns whether the database has confirmed that the client no longer has its messages.
+    /// Returns whether the database has confirmed that this client's lease has ended. The client then no longer owns the messages that it had claimed.
     pub(crate) fn ends_lease(&self) -> bool {
         // The other codes mean that the schema, a table or a function has been dropped.
         self.has_code(&[LEASE_ENDED, "3F", "42P01", "42883"])
     }
 
-    /// Returns whether the session or the lease has ended, which is not the fault of any message. A
-    /// client that does not repeat the statement must connect again.
+    /// Returns whether the database connection or the lease has ended. Neither is the fault of a message.
+    ///
+    /// If only the database connection has ended, the caller can retry the statement on another connection of the pool. A caller that gives up instead must end the provider connection, so that the application reconnects. `Client::error` does this.
     pub(crate) fn is_outage(&self) -> bool {
         self.ends_session() || self.ends_lease()
     }

@@ -82,8 +82,7 @@ impl Link for PostgresLink {
             && let Some(id) = identity::sender_key(&message)
             && message.properties().get(MESSAGE_KEY).is_none()
         {
-            // A resent message can get a second row, so an inbox needs a deduplication key for it.
-            // The inbox stores a key only if the key differs from the message id.
+            // A resent message can get a second row, so an inbox needs a deduplication key for it. The inbox stores a key only if the key differs from the message id, which is why a prefix is added.
             let key = format!("resendable {id}");
             message.to_mut().properties_mut_unchecked().set_unchecked(MESSAGE_KEY, key.as_str().into());
         }

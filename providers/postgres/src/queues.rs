@@ -142,7 +142,7 @@ impl Queues {
     /// or is read-only.
     ///
     /// # Errors
-    /// Fails for the other reasons of [`Self::migrate`].
+    /// Fails in the same cases as [`Self::migrate`], except for the cases in which this method waits.
     pub async fn migrate_when_available(&self) -> Result<(), ProviderError> {
         let mut has_warned = false;
         loop {

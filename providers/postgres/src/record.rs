@@ -20,7 +20,7 @@ use crate::failure::rejected;
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 const MAX_DUPLICATE_ID_BYTES: usize = 512;
 const MAX_ERROR_CHARS: usize = 1_000;
-/// A thousand years, which keeps a time within the database's range.
+/// The longest delay, a thousand years. The limit keeps a due time within the range of the database's timestamps.
 const MAX_DELAY: Duration = Duration::from_hours(1_000 * 365 * 24);
 
 // The bits of the column `flags`.
@@ -29,7 +29,7 @@ pub(crate) const HAS_FAILED_CONVERSION: i16 = 2;
 pub(crate) const WAS_IN_CRASH: i16 = 4;
 pub(crate) const IS_RUNNING: i16 = 8;
 
-/// The values that decide when a message is delivered. 0 or an empty value stands for none.
+/// The values that decide when a message is delivered. A field is 0 or empty if the message does not use it.
 #[derive(Debug, Default)]
 pub struct Placement {
     /// The message's priority, from 0 to 9.
@@ -110,7 +110,7 @@ pub(crate) fn stored(row: &PgRow) -> sqlx::Result<Stored> {
     Ok(Stored { headers: row.try_get("headers")?, body: row.try_get::<Vec<u8>, _>("body")?.into() })
 }
 
-/// Returns the start of an error for `queue_error_text`.
+/// Truncates an error text for the SQL function `queue_error_text`.
 pub(crate) fn error_text(error: &str) -> Vec<u8> {
     String::from_iter(error.chars().filter(|character| *character != '\0').take(MAX_ERROR_CHARS)).into_bytes()
 }
@@ -130,7 +130,7 @@ pub(crate) fn report(to: &Destination, outcome: &str) -> Result<(), ProviderErro
     Ok(())
 }
 
-/// Counts the messages that a function says it has deleted.
+/// Updates the metrics for the messages that an SQL function reports as discarded.
 pub(crate) fn report_discarded(reason: DiscardReason, from: impl std::fmt::Display, count: i64) {
     if count > 0 {
         reason.record(from, count.unsigned_abs());

@@ -66,8 +66,7 @@ impl fmt::Display for RowId {
 pub struct Prefilter<'a> {
     /// A message id, a group, or a part of the payload.
     pub text: &'a str,
-    /// Whether any payload with JSON's `\u00` escapes also matches, because the escapes could spell
-    /// the text.
+    /// Whether any payload with JSON's `\u00` escapes also matches, because the payload could contain the search text in escaped form.
     pub may_be_escaped: bool,
 }
 
@@ -140,7 +139,7 @@ impl Selection {
     pub async fn delete(&self, ids: &[RowId]) -> Result<u64, ProviderError> {
         let count = self.change("SELECT corriere.queue_delete($1, $2, $3, $4)", ids).await?;
         report_discarded(DiscardReason::Purged, &self.queue, count);
-        // The groups of the deleted messages can continue.
+        // Wake the receivers, because later messages of the same groups may have been waiting behind the deleted messages.
         self.queues.instance().announce_returns();
         Ok(count.unsigned_abs())
     }

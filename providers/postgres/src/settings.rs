@@ -108,7 +108,7 @@ impl Settings {
 
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The connect options would print their password.
+        // Leave out the connect options, because their `Debug` output includes the password.
         f.debug_struct("Settings")
             .field("url", &self.url)
             .field("schema", &self.schema)

@@ -67,8 +67,7 @@ struct Job {
 }
 
 impl Job {
-    /// Returns whether this job is a dead letter whose original message is gone, according to
-    /// `failure`.
+    /// Returns whether this job sends a dead letter, and `failure` says that the original message is no longer claimed.
     ///
     /// An earlier commit that seemed to fail may have deleted the original. The same failure occurs
     /// if the lease has ended, but the receiver detects that case itself.
@@ -337,7 +336,7 @@ impl Task {
             }
             Err(failure) => Err(self.client.error(failure)),
         };
-        // The sender may have timed out.
+        // Ignore a closed channel, because the sender may have timed out.
         let _ = job.result.send(result);
     }
 

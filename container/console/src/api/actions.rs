@@ -154,7 +154,7 @@ pub(super) async fn retry_edited(
         edit = edit.remove_property(name);
     }
     for (name, TypedValue(value)) in request.set_properties {
-        // The group is exempt from the check. A send can choose its group too, although it uses a separate field.
+        // An operator may set the message group, although its property has a reserved name. The console allows the same in a send, through a separate field.
         if name != "JMSXGroupID" {
             check_property_name(&name)?;
         }

@@ -23,7 +23,7 @@ pub(super) async fn list(Extension(service): WithService) -> Json<Vec<Value>> {
     Json(service.registry.all().iter().map(|container| describe(container.listener().id)).collect())
 }
 
-/// Counts and groups the letters of one listener afresh.
+/// Counts the dead letters of one listener again, and groups them by cause.
 pub(super) async fn show(
     Extension(service): WithService,
     Path(ListenerPath { listener }): Path<ListenerPath>,

@@ -1,6 +1,6 @@
 //! Turns the parameters of a request into a selection of messages.
 //!
-//! A queue's name and a message's id can be any text, so neither is a part of the path.
+//! A queue's name and a message's id can contain any character, so they are passed as parameters instead of in the URL's path.
 
 use std::fmt::{self, Write};
 use std::time::{Duration, Instant};
@@ -16,11 +16,11 @@ use crate::error::{ApiError, ApiResult};
 use crate::service::Service;
 use crate::view::Viewer;
 
-/// The time limit of a count whose search must decode or redact each message.
+/// The time limit for counting messages, if the search has to decode or redact each message.
 const MAX_VIEWING_TIME: Duration = Duration::from_secs(12);
 /// The number of messages that are examined for one page, if each message must first be decoded or redacted.
 const SEARCHED_VIEWS: u64 = 1_000;
-/// Each condition can read every payload again, so their number needs a bound.
+/// The maximum number of conditions in a request. The number is limited because each condition may read every payload again.
 const MAX_CONDITIONS: usize = 16;
 
 #[derive(Deserialize)]
@@ -34,8 +34,7 @@ pub(super) struct StatePath {
 pub(super) struct Filter {
     pub(super) listener: Option<String>,
     pub(super) queue: Option<String>,
-    /// Whether every message is selected. An action without another condition requires it, so that a script's mistake cannot
-    /// delete everything.
+    /// Whether every message is selected. An action that has no other condition must set this field, so that a script's mistake cannot delete everything.
     #[serde(default)]
     pub(super) all: bool,
     pub(super) search: Option<String>,
@@ -59,7 +58,7 @@ impl Filter {
     }
 }
 
-/// Reads the conditions also from text, because a query string cannot hold an array.
+/// Deserializes the conditions from an array, or from a string that contains the array as JSON. The string form is needed because a query string cannot hold an array.
 fn array_or_json_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Condition>, D::Error> {
     let conditions = match Value::deserialize(deserializer)? {
         Value::String(text) => serde_json::from_str(&text),
@@ -79,7 +78,7 @@ pub(super) struct Selected<'a> {
     pub(super) selection: Selection,
     /// The conditions that must be matched against the messages as the operator sees them.
     ///
-    /// Matching the stored bytes would miss decoded values. It would also let an operator confirm a guess at a redacted value.
+    /// Matching the stored bytes would miss decoded values. It would also let an operator discover a redacted value, by searching for guesses until one matches.
     view_conditions: Vec<Condition>,
 }
 
@@ -153,8 +152,7 @@ impl<'a> Selected<'a> {
         let limit = self.filter.limit.unwrap_or(u64::MAX).clamp(1, SEARCHED_VIEWS) as usize;
         let page = self.read(cursor, SEARCHED_VIEWS).await?;
         match page.positions.get(limit) {
-            // There are too many matches. A listing that ends before the first extra match yields
-            // the right cursor.
+            // There are more matches than fit on the page. Read again and stop just before the first extra match, so that the returned cursor continues with that match.
             Some(surplus) => self.read(cursor, surplus - 1).await,
             None => Ok(page),
         }
@@ -214,8 +212,7 @@ impl<'a> Selected<'a> {
             ids.extend(page.messages.into_iter().map(|message| message.id));
             cursor = page.next;
             if cursor.is_none() || started_at.elapsed() >= MAX_VIEWING_TIME {
-                // A limit is always set, because the action then counts first. That count excludes
-                // the retries and reminders that a browsed queue has listed.
+                // Always set a limit, because an action with a limit counts its messages first. Browsing a queue can also list retries and reminders, and the count leaves them out.
                 let limit = self.filter.limit.unwrap_or(u64::MAX);
                 return Ok((self.selection.clone().ids(ids).limit(limit), is_complete && cursor.is_none()));
             }

@@ -19,7 +19,7 @@ pub(super) async fn flow(Extension(service): WithService) -> Json<Value> {
     let members = members(&service, &instances, &containers);
     let mut graph = observed_graph(&service, &containers, &members);
 
-    // The page takes the figures of a node from its listeners.
+    // Collect the listeners of each node, because the page computes a node's statistics from them.
     let mut listeners_of: HashMap<Node, Vec<&str>> = HashMap::new();
     for member in &members {
         let id = member.listener.id;

@@ -84,7 +84,7 @@ pub(super) async fn run(
 }
 
 async fn send_trigger(settings: &ContainerSettings) -> Result<(), corriere_core::JmsError> {
-    // A client id is exclusive, so this connection must not compete with the listener's.
+    // Only one connection at a time can use a client id, so this connection must not take the listener's id.
     let connection = settings.factory.clone().without_client_id().create_connection().await?;
     let session = connection.create_session(AcknowledgeMode::Auto).await?;
     let options = SendOptions::default().with_synchronous(true);

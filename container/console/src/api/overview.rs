@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{WithCaller, WithService};
 use crate::instances::Instances;
 
-/// The number of listeners' problems that the overview spells out. During an outage, every listener has a problem.
+/// The maximum number of listener problems that the overview describes. The number is limited because every listener has a problem during an outage.
 const MAX_PROBLEMS: usize = 3;
 
 pub(super) async fn overview(Extension(service): WithService, Extension(caller): WithCaller) -> Json<Value> {

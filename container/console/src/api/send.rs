@@ -86,7 +86,7 @@ pub(super) async fn send(
 
     let converter: &dyn Any = &*container.settings().converter;
     let sent = if converter.is::<JsonConverter>() {
-        // Parsing would round the numbers that have more digits than a double.
+        // The payload is not parsed, because parsing would round numbers that have more digits than an `f64` can hold.
         send.convert_and_send(&request.payload).await
     } else {
         let payload: Value = serde_json::from_str(request.payload.get()).map_err(ApiError::bad_request)?;
@@ -114,12 +114,12 @@ pub(super) fn check_property_name(name: &str) -> ApiResult<()> {
     Ok(())
 }
 
-/// Returns the listeners that take messages from senders. A job is left out, because it receives only its own occurrences.
+/// Returns the listeners that take messages from senders. A job is left out, because it receives only the messages that trigger its runs.
 fn receivers(service: &Service) -> impl Iterator<Item = ListenerContainer> {
     service.registry.all().into_iter().filter(|container| container.settings().job.is_none())
 }
 
-/// Returns whether other services can get their own copy: the subscribers of a topic, or the other groups on Kafka.
+/// Returns whether other services can also receive a message that is sent to this listener. They can if they subscribe to the same topic, or use another consumer group on Kafka.
 fn reaches_others(settings: &ContainerSettings, destination: &Destination) -> bool {
     let ContainerSettings { factory, subscription, cursor, .. } = settings;
     let group = factory
@@ -135,7 +135,7 @@ fn template_for(service: &Service, listener: &ContainerSettings) -> Result<JmsTe
     let template = match templates.find(|template| template.connection_factory().is_same(&listener.factory)) {
         Some(template) => JmsTemplate::clone(&template),
         None => {
-            // A client id is exclusive, so this connection must not compete with the listener's.
+            // Only one connection at a time can use a client id, so this connection must not take the listener's id.
             let factory = listener.factory.clone().without_client_id();
             JmsTemplate::builder(factory).send_chain(listener.send_chain.clone()).build()?
         }

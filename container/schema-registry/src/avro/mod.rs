@@ -63,8 +63,7 @@ impl AvroSchema {
     }
 }
 
-/// Hides the defaults of a schema from the parser, which rejects a default of the wrong type. Registries accept such
-/// schemas, and a default matters only when a sent value lacks its field.
+/// Hides the defaults of a schema from the parser, which rejects a default of the wrong type. Registries accept such schemas, and a default matters only when the application sends a value without that field.
 fn with_unchecked_defaults(text: &str) -> String {
     // Invalid JSON is passed on unchanged, so that the Avro parser explains what is wrong with it.
     let Ok(mut schema) = serde_json::from_str(text) else { return text.to_owned() };

@@ -34,7 +34,7 @@ impl AvroSchema {
         let outcome = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(datum));
 
         if let Err(error) = outcome {
-            // Tracking the path is slow, so only a second pass does it.
+            // Tracking the path of the current field is slow. The path is only needed for an error, so it is tracked in a second pass after the first pass has failed.
             let mut input = Input::new(self, payload);
             let mut track = serde_path_to_error::Track::new();
             let datum = input.datum(&self.root, 0).map_err(without_path)?;
@@ -190,7 +190,7 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
             Schema::Array(array) => {
                 let mut items = Items::new(self.input, &array.items, depth);
                 let value = visitor.visit_seq(&mut items)?;
-                // A tuple does not ask for more items than it has.
+                // Deserializing a tuple stops after its last element, so check whether the array has more items.
                 if items.advance()? {
                     return Err(Error::custom("the array has too many items"));
                 }
@@ -204,8 +204,7 @@ impl<'de> Deserializer<'de> for Datum<'_, '_> {
         if matches!(self.schema, Schema::Null) { visitor.visit_none() } else { visitor.visit_some(self) }
     }
 
-    /// Lets a Rust type without data be read from a record. It skips all of the record's fields, as any type skips the
-    /// fields that it lacks.
+    /// Reads a record as a Rust type without data, such as a unit struct. All fields of the record are skipped, just as unknown fields are skipped for any other type.
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         if !matches!(self.schema, Schema::Record(_)) {
             return self.deserialize_any(visitor);

@@ -10,7 +10,7 @@ use super::failover::in_time;
 /// Chooses the statement that begins a transaction, or `None` for the driver's default.
 pub(crate) type BeginStatement = fn(Dialect) -> Option<&'static str>;
 
-/// The statement of [`BeginWrite::begin_write`].
+/// The statement with which [`BeginWrite::begin_write`] begins a transaction.
 pub(crate) const BEGIN_WRITE: BeginStatement =
     |dialect| (dialect == Dialect::Sqlite).then_some("BEGIN IMMEDIATE");
 

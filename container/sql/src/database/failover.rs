@@ -17,7 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long a connection is reused while the database cannot be written. Reading may still work.
+/// The maximum age of a reused connection while the database refuses writes. Connections are still reused briefly, because reads may work.
 const MAX_SUSPECT_AGE: Duration = Duration::from_secs(1);
 /// The timeout for a statement or a broker that does not respond. It applies even if there is no other sign of a failure.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,12 +129,11 @@ impl Failover {
         })
     }
 
-    /// Waits for the statement that a caller may have abandoned on `connection`, which was open at
-    /// `open_at`. Returns whether the connection can be used again.
+    /// Waits until `connection` has finished any statement that a cancelled caller left running. `open_at` is a time at which the connection was open. Returns whether the connection can be used again.
     pub(super) async fn drain(&self, connection: &mut impl Connection, open_at: Instant) -> bool {
         let asked_at = Instant::now();
         let answer = self.activity.wait_for(open_at, connection.ping()).await;
-        // The MySQL driver can mistake the late answer to an abandoned request for the answer to the ping.
+        // The MySQL driver can mistake the late answer to an abandoned request for the answer to the ping. A slow answer therefore does not count as success.
         matches!(answer, Some(Ok(()))) && asked_at.elapsed() < PING_TIMEOUT
     }
 
@@ -145,7 +144,7 @@ impl Failover {
         self.activity.wait_for(open_at, FOR_HANDLER.scope((), release)).await;
     }
 
-    /// Checks whether a new connection leads to a read-only server, and records the suspicion of a failover if it does.
+    /// Checks whether a new connection leads to a read-only server, and if so, records that a failover is suspected.
     pub(super) fn examine<'c>(
         &'c self,
         dialect: Dialect,
@@ -252,7 +251,7 @@ impl Failover {
 }
 
 tokio::task_local! {
-    /// Marks a task while it acquires or releases a handler's connection, because the pool's hooks take no argument.
+    /// Marks a task while it acquires or releases a handler's connection. A task-local value is used because a caller cannot pass an argument to the pool's hooks.
     static FOR_HANDLER: ();
 }
 

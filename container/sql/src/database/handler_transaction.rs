@@ -124,7 +124,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
 
         let release = match stage {
             Stage::Beginning => {
-                // The driver does not know whether the server has begun the transaction.
+                // The driver does not know whether the server has begun the transaction, so the connection must not be reused.
                 connection.close_on_drop();
                 Either::Left(async move { _ = failover.drain(&mut *connection, acquired_at).await })
             }
@@ -134,7 +134,7 @@ impl<DB: Driver> Drop for HandlerTransaction<DB> {
                 let release = connection.return_to_pool();
                 Either::Right(async move {
                     if may_have_unread_answer {
-                        // Every MySQL pool has the hook that drains a connection.
+                        // The connection may have an unread answer. Use the ordinary release, because every MySQL pool has a hook that waits for such an answer.
                         release.await;
                     } else {
                         failover.release_for_handler(acquired_at, release).await;

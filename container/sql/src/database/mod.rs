@@ -69,7 +69,7 @@ impl Database {
     /// Creates the handle without connecting. Its background tasks end when the returned guard is dropped.
     pub(crate) fn new(source: DataSource, lease: Duration, has_queues: bool) -> (Self, DropGuard) {
         let size = match source.dialect() {
-            // Connections to a file cost nothing, and connections that wait for the write lock must not hold up the readers.
+            // SQLite gets a larger pool. Its connections are cheap, and readers must still find a free connection while others wait for the write lock.
             Dialect::Sqlite => 16,
             // The queues have their own connections, and leave little work for this pool.
             _ if has_queues => 2,
@@ -271,7 +271,7 @@ impl Database {
 
     /// Ends every lease. Only the test kit may do this, because it knows that the holders of the leases have crashed.
     pub(crate) async fn end_all_leases(&self) -> sqlx::Result<()> {
-        // An aborted job's request for its lease may still be on its way.
+        // Wait for the running statements first. A job that was aborted may still be inserting its lease.
         let is_quiet = async {
             while !self.0.pool.is_idle() {
                 sleep(Duration::from_millis(1)).await;

@@ -64,7 +64,7 @@ impl ServiceStore for Database {
         let lifetime = lifetime.map_or(FOREVER_MILLIS, millis);
 
         if !self.write_entry(update, content, lifetime, kind, name).await? {
-            // If another instance inserts the entry first, that instance's write counts as the later one.
+            // If another instance inserts the entry first, this insert does nothing. The result is the same as if that instance had overwritten this write.
             self.write_entry(&insert_if_new(self.dialect(), NEW_ROW), content, lifetime, kind, name).await?;
         }
         Ok(())

@@ -186,7 +186,7 @@ fn define_valid(
         let jobs = Bean::new(Jobs { database: database.clone(), route: Arc::clone(outbox.route()) });
         let mut bean =
             BeanInstance::new(outbox.clone()).and_interface::<_, dyn JobStores>(&jobs, Some(|it| it));
-        // A test runs only one instance, and its limits must follow its manual clock, so it gets no shared store.
+        // A test gets no shared store. It runs only one instance, and its listeners' limits must follow the test's manual clock.
         if !is_test {
             bean = bean.and_interface::<_, dyn ServiceStore>(&Bean::new(database.clone()), Some(|it| it));
         }
@@ -254,7 +254,7 @@ fn outbox_options(table: &DataSourceConfig, is_direct: bool, is_test: bool) -> O
     let is_default = table.explicit.get("outbox_poll_interval").is_none();
     let poll_interval =
         if is_direct && is_default { DIRECT_POLL_INTERVAL } else { table.outbox_poll_interval };
-    // A test's clock can make a row due at any moment.
+    // In a test, the relay never slows its polling, because advancing the test's clock can make a row due at any moment.
     let may_rest = is_default && !is_test;
 
     OutboxOptions {

@@ -59,7 +59,7 @@ fn add_data_source(draft: &mut Draft<'_>) {
         let directory = provider.and_then(|provider| provider.data_directory);
         let url = saga_database_url(&directory.unwrap_or_default());
         draft.document.set_default(&["data_sources", "sagas", "url"], &url);
-        // An environment variable may replace the default.
+        // Show the notice only if the default is really used, because an environment variable may override it.
         if draft.document.text_in_each("data_sources", "url").iter().any(|(_, effective)| *effective == url) {
             draft.notices.push(ConfigNotice::default_saga_database(url));
         }
@@ -74,7 +74,7 @@ fn add_queues(draft: &mut Draft<'_>) {
     let (configuration, _) = draft.document.read_partial(draft.listener_ids);
     let has_broker = has_factory(draft) || draft.document.contains(&["broker"]);
     if !has_broker && let Some(table) = only_postgres_source(&configuration) {
-        // The data source's bean reports an invalid URL.
+        // An invalid URL is ignored here, because the data source's bean reports it.
         let factory = ConnectionFactory::from_url(&schema::url_of(table));
         draft.factories.extend(factory.map(|factory| ("default".to_owned(), factory)));
     }
@@ -82,7 +82,7 @@ fn add_queues(draft: &mut Draft<'_>) {
 
 pub(super) fn only_postgres_source(configuration: &Configuration) -> Option<&DataSourceConfig> {
     let [table] = configuration.data_sources.values().collect::<Vec<_>>()[..] else { return None };
-    // The data source's bean reports an invalid URL.
+    // An invalid URL is ignored here, because the data source's bean reports it.
     let source = DataSource::of_application(&table.url.value.0).ok()?;
     (source.dialect() == Dialect::Postgres).then_some(table)
 }

@@ -81,7 +81,7 @@ impl TestSchema {
         );
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        // The first attempt can deadlock with a task that has connected again.
+        // Try twice, because the first attempt can deadlock with a task of the test that has reconnected.
         if runtime.block_on(run(&self.source, &drop)).is_err() {
             runtime.block_on(run(&self.source, &drop))?;
         }
@@ -91,7 +91,7 @@ impl TestSchema {
 
 impl Drop for TestSchema {
     fn drop(&mut self) {
-        // The test's own runtime is about to end, and cannot be blocked on from within.
+        // Use a separate thread with its own runtime. The test's runtime is about to end, and Tokio does not allow `block_on` inside a runtime.
         if let Ok(Err(error)) = std::thread::scope(|scope| scope.spawn(|| self.remove()).join()) {
             tracing::warn!(schema = self.name, %error, "cannot drop the test's schema");
         }
@@ -163,8 +163,7 @@ pub fn default_queues(document: &Document) -> Option<ConnectionFactory> {
     ConnectionFactory::from_url(&only_postgres_source(&configuration)?.url.value.0).ok()
 }
 
-/// Ends the leases of a crashed application, because its successor would otherwise wait for them in real time. The relay
-/// finishes its batch first, and the pools stay open.
+/// Ends the leases of a crashed application, because the restarted application would otherwise have to wait in real time until they expire. The relay finishes its batch first, and the pools stay open.
 ///
 /// # Errors
 /// Fails if the database is unavailable.
@@ -190,7 +189,7 @@ pub fn has_transaction(invocation: &mut Invocation) -> bool {
     UnitOfWork::of(invocation).is_some_and(|work| work.has_transaction())
 }
 
-/// Makes a saga leave the message to the broker if this call is postponed, as it does while its database is unreachable.
+/// Prevents a saga from storing the message if this call is postponed. The message stays with the broker instead, as it would if the saga's database were unreachable.
 pub fn leave_to_broker(invocation: &mut Invocation) {
     forget_instance(invocation);
 }

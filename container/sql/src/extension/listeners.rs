@@ -1,4 +1,4 @@
-//! Completes the listeners of sagas and inboxes, and checks that their messages can reach them.
+//! Adds the settings and middleware that listeners with a saga or an inbox need, and checks that their messages can reach them.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn add_layers(plan: &mut ListenerPlans<'_>) {
     for PlannedListener { listener, settings, .. } in &mut *plan.listeners {
         if listener.saga.is_some() {
             settings.options.redelivery = saga_redelivery(settings, plan.configuration);
-            // A saga orders its sends by instance, and a group would take its reply out of that order.
+            // The outbox keeps the sends of each saga instance in order. A reply that inherited a message group would be ordered with that group instead.
             settings.options.inherit_group = false;
         }
 
@@ -126,7 +126,7 @@ fn saga_conflict(
         ));
     }
 
-    // All listeners of one saga have the location of its attribute.
+    // All listeners of one saga have the source location of its `#[corriere::saga]` attribute, so a different location means a different saga.
     let mut others = plan.listeners.iter().map(|other| &other.listener);
     if others.any(|other| other.saga == Some(saga) && other.location != listener.location) {
         return Some(("one of two sagas with the same name", "a unique `name` in `#[corriere::saga]`"));

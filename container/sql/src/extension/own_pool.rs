@@ -66,7 +66,7 @@ impl OwnPool {
     }
 }
 
-/// Closes the connections to a former primary, as [`Failover::guard`] does in a pool that it can configure.
+/// Closes the pool's connections to a former primary. [`Failover::guard`] normally does this, but it cannot add its hooks to a pool that the application has already built.
 async fn sweep(pool: PgPool, failover: Weak<Failover>) {
     let Some(query) = read_only_query(Dialect::Postgres) else { return };
     while let Some(is_calm) = failover.upgrade().map(|failover| failover.trusts(SWEEP_DURATION)) {

@@ -51,7 +51,7 @@ pub(super) fn check(
     let url = url_of(plan.table);
     if let Some(schema) = &plan.table.schema {
         let chosen = Namespace::postgres(&schema.value).map_err(|error| format!("`{key}`: {error}"))?;
-        // The test kit replaces the database or the schema.
+        // A mismatch is expected in a test, because the test kit replaces the database or the schema.
         if chosen != *source.namespace() && !plan.is_test {
             return Err(format!("`{key}` needs a PostgreSQL URL that has no other `postgres.schema`"));
         }
@@ -74,8 +74,7 @@ pub(super) fn check(
         ));
     }
 
-    // The tables do not follow the queues' schema by default, because a move to another broker would then leave the sagas
-    // and the inbox behind.
+    // The data source's tables do not default to the queues' schema. If they did, switching to another broker would change their schema, and the application would no longer find its sagas and inbox keys.
     if let Some(queues) = DatabaseQueues::in_database(factory, source.driver_url())
         && Some(queues.schema()) != source.namespace().schema()
         && !is_in_url(&url)

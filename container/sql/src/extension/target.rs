@@ -37,7 +37,7 @@ pub(super) fn describe(
             if is_postgres { DatabaseQueues::in_database(&factory, source.driver_url()) } else { None };
         let name = || match (table.broker_id, &queues, vm_name(factory.url())) {
             (Some(id), ..) => id.value,
-            // The address of the database itself changes with a pooler or a failover.
+            // The name leaves out the database's address, which can change after a failover or when a connection pooler is added.
             (None, Some(queues), _) => format!("postgres:{}", queues.schema()),
             (None, None, Some(name)) => {
                 let directory = provider.filter(|it| it.name == name).and_then(|it| it.data_directory);
@@ -61,7 +61,7 @@ fn embedded_id(directory: Option<&Path>) -> String {
         Ok(id) if !id.is_empty() => id,
         _ => {
             let id = ConnectionId::unique().to_string();
-            // Without the file, a restart after a crash only has to wait until the old name has lapsed.
+            // A failure to write the file does little harm. After a crash, the broker gets a new id, so startup has to wait until the old name in the database has expired.
             if fs::write(&file, &id).is_ok() { id } else { PROCESS.clone() }
         }
     }

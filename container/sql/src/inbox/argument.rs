@@ -18,7 +18,7 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
         let outbox = invocation.bean::<Outbox>()?;
 
         if let Some(work) = UnitOfWork::of(invocation) {
-            // A saga's method shares the transaction of its step.
+            // A transaction is already open. In a saga's method, the `Inbox` argument shares the transaction that the saga has begun.
             let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
             return work.take_inbox(&outbox).ok_or_else(|| ListenerError::new(WAIT_FOR_DATABASE, reason));
         }

@@ -6,7 +6,7 @@
 //!
 //! On PostgreSQL, the key is also looked up in a separate, short transaction before the handler's transaction begins. As a result, the handler's transaction does not block a migration of the table. Nor does it conflict with other handlers at a higher isolation level.
 //!
-//! If the queues are in the same database, the commit also deletes the messages, and fails if they are already gone. In that case, a message needs a key only if another row could contain a duplicate of it.
+//! If the queues are in the same database, the commit also deletes the messages, and fails if they are already gone. One row of a queue therefore cannot be processed twice. A key is then needed only if the same message could also arrive in a second row.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -35,15 +35,14 @@ use crate::outbox::{Claimed, Outbox, Refusal, keys};
 const MAX_LOCKS: usize = 50;
 const MIN_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long a redelivered message waits for the lock on its key. After that, the lock's holder is assumed to be the
-/// message's former consumer, and is evicted.
+/// How long a redelivered message waits for the lock on its key. After that, the lock's holder is assumed to be the message's former consumer, and is *evicted*, which means that its idle transaction is ended.
 const FIRST_EVICTION_DELAY: Duration = Duration::from_secs(5);
 const REMEMBERED_EVICTIONS: usize = 1_000;
 /// How much longer the server's timeouts are than the listener's timeout. The listener's timeout must expire first.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 
 const BEGIN_LOOKUP: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
-/// The lookup of the keys encodes its result as a number of rows, because the drivers return only the sum of a script's rows.
+/// The row count with which the lookup script reports that a key is locked. The script encodes its result as a row count, because the drivers return only the total number of rows for a script.
 const LOCKED_ROWS: u64 = 2;
 const DUPLICATE_ROWS: u64 = 3;
 /// The text that the commit script casts to a boolean in order to report a rollback. The cast fails on purpose, because plain SQL has no other way to stop a script before its `COMMIT`.
@@ -74,7 +73,7 @@ enum Attempt<DB: Driver> {
     Locked(HandlerTransaction<DB>),
     Busy(HandlerTransaction<DB>),
     Refused(InboxError),
-    /// The transaction cannot delete the messages' rows, so it must be begun again with keys.
+    /// The transaction cannot delete the messages' rows, so it must start over and use deduplication keys instead.
     NeedsKeys,
 }
 
@@ -142,7 +141,7 @@ impl KeyLock {
                 busy_since = None;
             }
 
-            // Waiting in the database would take a connection for as long as the other handler runs.
+            // Give up the transaction while waiting. Waiting for the lock inside the database would occupy a connection for as long as the other handler runs.
             drop(transaction);
             BlockedTime::exclude(tokio::time::sleep(waited.clamp(MIN_PAUSE, MAX_PAUSE))).await;
         }
@@ -155,7 +154,7 @@ impl KeyLock {
         statement: BeginStatement,
         invocation: &Invocation,
     ) -> sqlx::Result<Attempt<DB>> {
-        // A request may use the pool's reserve, because its callers may be the handlers that hold all other connections.
+        // In request/reply, all connections for handlers may be held by the handlers that are waiting for this reply. To avoid a deadlock, the handler of a request may use the pool's reserve.
         let is_request =
             invocation.deliveries().iter().any(|delivery| requests::is_request(delivery.message()));
         let permit =
@@ -179,7 +178,7 @@ impl KeyLock {
         let mut transaction = HandlerTransaction::begin(pool, failover, statement, permit).await?;
         let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
         for key in &self.keys {
-            // An attempt that has timed out keeps the key until its statement ends.
+            // The insert may have to wait. An earlier attempt that has timed out keeps its lock on the key until its running statement ends.
             let arguments = [self.listener.as_str(), key];
             let inserted = DB::execute(&mut transaction, self.namespace.sql(insert), &arguments, None);
             if let Err(error) = BlockedTime::exclude(inserted).await {
@@ -199,7 +198,7 @@ impl KeyLock {
         permit: Option<OwnedSemaphorePermit>,
         timeout: Option<Duration>,
     ) -> sqlx::Result<Attempt<DB>> {
-        // Enlisting also ends an abandoned transaction for the same message, which has the lock on its key.
+        // Enlisting marks this transaction as the handler of the message. It also ends any abandoned transaction for the same message, which would still hold the lock on the key.
         let enlist = match &self.claimed {
             Some(claimed) => claimed.enlist_sql(self.is_keyless),
             None => "true".to_owned(),
@@ -334,8 +333,9 @@ impl KeyLock {
         self.claimed.as_ref()?.on_error(error)
     }
 
-    /// Converts an error of the commit on PostgreSQL. The failure of an inbox statement gets its own variant, unlike the
-    /// failure of a handler's deferred constraint.
+    /// Converts an error of the commit on PostgreSQL.
+    ///
+    /// A failure of the inbox's own statements becomes a specific variant, such as `RolledBack`. Any other failure, such as a deferred constraint on the handler's tables, becomes `Database`.
     fn explain(&self, error: sqlx::Error) -> InboxError {
         if matches!(self.refusal(&error), Some(Refusal::LeaseLost)) {
             return InboxError::LeaseLost;

@@ -49,7 +49,7 @@ use crate::outbox::{Outbox, Route, keys};
 ///
 /// A message that has been handled before is acknowledged without calling the handler.
 ///
-/// If the queues are in the same PostgreSQL database, the commit itself also sends the outgoing messages and acknowledges the received message. In that case, a key is stored only for a message that could arrive a second time in another row.
+/// If the queues are in the same PostgreSQL database, the commit itself also sends the outgoing messages and acknowledges the received message. A committed message then cannot be redelivered. A key is therefore stored only if the queues could contain a second copy of the message, for example because its sender may repeat the send.
 ///
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.

@@ -123,7 +123,7 @@ impl Participant for Slot {
 
         // Middleware may have cancelled a saga's method and still returned `Ok`.
         let Some(transaction) = transaction else { return Ok(()) };
-        // A handler can release a message and still return `Ok`. The rest of its batch must not be acknowledged.
+        // A handler can release a message back to the broker and still return `Ok`. The transaction is then rolled back, so the other messages of the batch must not be acknowledged either.
         if invocation.session().redelivery_requests() != redelivery_requests {
             return Err(ListenerError::redeliver(
                 "the handler released a message, so its inbox transaction was rolled back",
@@ -150,7 +150,7 @@ impl Participant for Slot {
 /// An outage does not count. A connection that breaks for no known reason does count, because a slow handler can be the cause.
 fn commit_error(error: InboxError) -> ListenerError {
     let is_outage = match &error {
-        // A duplicate can wait like a message in an outage, because the inbox skips it at its next delivery.
+        // A duplicate is treated like an outage, so it does not use up an attempt. It cannot loop, because the inbox skips it at its next delivery.
         InboxError::LeaseLost | InboxError::Duplicate => true,
         InboxError::Database(error) if is_idle_timeout(error) => return InboxError::IdleTimeout.into(),
         InboxError::Database(error) => is_read_only(error) || is_shutdown(error) || is_contention(error),

@@ -36,7 +36,7 @@ impl DelayStore for Relay {
         };
         let transaction = match begun {
             Ok(transaction) => transaction,
-            // The sender itself may hold SQLite's write lock, which no retry would change.
+            // On SQLite, the sender's own transaction may hold the write lock. Waiting would not help, so this error is not reported as back pressure.
             Err(error @ sqlx::Error::Database(_)) if self.database.dialect() == Dialect::Sqlite => {
                 return Err(ProviderError::Store { reason: reason(error) });
             }

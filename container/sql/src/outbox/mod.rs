@@ -87,7 +87,7 @@ pub(crate) struct Target {
 /// If the queues are in the same PostgreSQL database, transactions normally insert their messages directly into the queues. These messages still go through the outbox:
 ///
 /// - A message for a composite destination.
-/// - A message for a topic, while it must wait for the application's listeners to subscribe.
+/// - A message for a topic, if the application's listeners have not subscribed yet.
 /// - A message for a topic that must stay in order behind a message in the outbox.
 ///
 /// Dropping the outbox stops the relay immediately. All async methods are cancel safe.
@@ -102,8 +102,7 @@ impl Outbox {
     /// publishes the outbox's messages to `target`. It publishes nothing until [`Outbox::open`].
     ///
     /// # Errors
-    /// Fails if the database is unreachable or feeds another broker, a privilege is missing, or the schema was created by a
-    /// newer version of Corriere.
+    /// Fails if the database is unreachable or its outbox already publishes to another broker, a privilege is missing, or the schema was created by a newer version of Corriere.
     pub(crate) async fn start(
         database: Database,
         target: Target,
@@ -162,7 +161,7 @@ impl Outbox {
         self.relay.route.opened.cancel();
     }
 
-    /// Treats the rows that `listener` would receive from `source` as rejected, until [`Outbox::release_rows_for`].
+    /// Holds back the rows that `listener` would receive from `source`, until [`Outbox::release_rows_for`] is called. The relay treats these rows as if the broker had rejected them.
     pub(crate) fn hold_rows_for(&self, listener: &'static str, source: &Destination) {
         self.relay.route.holds.add(listener, source);
     }
@@ -181,7 +180,7 @@ impl Outbox {
         self.relay.probe().await.map_err(self.database().source().error("write to"))
     }
 
-    /// Returns the broker to which another application has moved the database.
+    /// Returns the name of the new broker, if another application has switched this database's outbox to a different broker.
     pub(crate) fn succeeding_broker(&self) -> Option<String> {
         self.relay.broker.as_ref()?.successor()
     }

@@ -85,7 +85,7 @@ impl Route {
         self.queues.is_some()
     }
 
-    /// Makes the relay publish the rows of a transaction that has just committed, if it needs the relay.
+    /// Wakes the relay after a transaction has committed. Does nothing if the queues are in this database, because sends then normally bypass the relay.
     pub(crate) fn announce_sends(&self) {
         if !self.is_direct() {
             self.wakeup.notify_one();
@@ -136,7 +136,7 @@ impl Route {
     }
 }
 
-/// Returns whether `message` is for a topic, and an earlier message that it must follow has had to wait in the outbox.
+/// Returns whether `message` is for a topic, and must stay behind an earlier message that is waiting in the outbox.
 async fn follows_outbox_row<DB: Driver>(
     connection: &mut DB::Connection,
     namespace: &Namespace,

@@ -110,16 +110,15 @@ pub(super) fn prepare(message: &mut Message) -> sqlx::Result<()> {
     let schedule = Schedule::of(message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = row_key(message);
     if schedule.is_some() && !key.is_empty() {
-        // The relay sends the message under a new id, but the application cancels it with this one.
-        // The properties are read-only if a handler forwards the message that it received.
+        // The relay sends the message under a new id, but the application cancels it with the original id, so that id is stored in a property. The unchecked setter is needed because the properties are read-only if a handler forwards the message that it received.
         message.properties_mut_unchecked().set_unchecked(ORIGINAL_JOB_ID, key.as_str().into());
     }
 
-    // A forwarded message has lost its previous sender's key by now, so this key is the sender's own.
+    // If the message is being forwarded, the previous sender's key has already been removed. Any key that is present was therefore set by the current sender, and is kept.
     if let Some(own_key) = keys::property(message, MESSAGE_KEY) {
         return set_key(message, &own_key);
     }
-    // All firings of a recurring schedule would share the key, so the inbox would process only the first.
+    // A recurring message gets an empty key. Otherwise all of its deliveries would share one key, and an inbox would process only the first.
     set_key(message, if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() })
 }
 

@@ -309,7 +309,7 @@ impl Tables {
 
     /// Returns the expiry time of the relay lease, or `None` if no relay is publishing.
     ///
-    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait for the value to change, which means that a relay that had already read the row has released or lost its lease.
+    /// The expiry time changes with each batch. A caller that has deleted a row can therefore wait for the value to change. By then, any relay that had already read the row has released or lost its lease.
     pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
         let select =
             "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at BETWEEN {now} AND {now} + ?";

@@ -1,4 +1,4 @@
-//! Decides what happens to a message, given the instance that it belongs to.
+//! Decides what happens to a message, given the saga instance that it belongs to.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const EARLY_MESSAGE_LIMIT: Duration = Duration::from_hours(1);
 pub struct SagaRoute {
     /// The name under which the inbox records the messages.
     pub name: &'static str,
-    /// The name of the method for each situation that has one.
+    /// The names of the methods, each with the situation in which it is called.
     pub methods: &'static [(SagaRole, &'static str)],
     /// Whether a message that comes too late for its method is dropped.
     pub ignores_late: bool,
@@ -55,12 +55,12 @@ impl SagaRoute {
 /// What to do with a message. The text in a variant completes the sentence "The instance …".
 pub(super) enum Admission {
     Call(SagaRole),
-    /// The message is a copy that has arrived out of turn.
+    /// The message is a copy of a stored message, but other stored messages must be processed first.
     Skip,
     DropCancelledTimeout,
     Ignore(&'static str),
     Reject(&'static str),
-    /// The message must wait for its instance to start. For the oldest waiting message, the value is the time at which the message is delivered again in order to be rejected.
+    /// The message must wait for its instance to start. The oldest waiting message has a deadline, which is the value. At that time it is delivered again, and is rejected if the instance still has not started.
     WaitForStart(Option<Timestamp>),
     WaitForTurn,
 }

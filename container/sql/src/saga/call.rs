@@ -29,7 +29,7 @@ use corriere_container::listener::{BoxFuture, Bypass, FromDelivery, Invocation, 
 use corriere_core::internal::{ConnectionFactoryInternals, SessionInternals};
 use corriere_templates::internal::DestinationRefInternals;
 
-/// The time after which a message that reached an outdated program is delivered again.
+/// The redelivery delay for a message whose saga state was stored by a newer version of the application.
 const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
 
 /// The transaction around one call of a method of a saga.
@@ -58,11 +58,11 @@ impl SagaCall {
         Some((envelope.method.to_owned(), envelope.key.to_owned()))
     }
 
-    /// Returns the outcome of a message that should be a timeout of one of the listener's methods, but is not.
+    /// Returns the outcome for a message that was expected to be a timeout, but matches none of the listener's timeout methods.
     #[must_use]
     pub fn unknown_timeout(invocation: &Invocation) -> Outcome {
         Outcome::Failed(match Self::timeout(invocation) {
-            // During an upgrade, the next attempt may reach a newer program.
+            // During a rolling upgrade, the next attempt may reach a newer version of the application, which has the method.
             Some((method, _)) => {
                 ListenerError::redeliver(format!("this listener has no `#[timeout]` method `{method}`"))
             }
@@ -107,12 +107,12 @@ impl SagaCall {
         key: String,
     ) -> Result<Option<(Self, Saga<S>, Option<S>)>, ListenerError> {
         let mut call = Self::lock(invocation, S::NAME, route, &canonical_key::<S>(&key)?).await?;
-        // A long key has been replaced by its hash, which `Saga::key` must be able to return.
+        // A long key is stored as its hash. `Saga::key` returns the stored key, so check that it also parses as the saga's key type.
         canonical_key::<S>(call.step.instance.key())?;
 
         let instance = &mut call.step.instance;
         if let Some(queued) = instance.queued(invocation.message()) {
-            // The broker sees each retry as a new message.
+            // The broker sees each retry as a new message, so the attempt number comes from the saga's own count.
             invocation.set_attempt(queued.failures.saturating_add(1));
         }
 
@@ -207,7 +207,7 @@ impl SagaCall {
         self.is_start = matches!(role, SagaRole::Start | SagaRole::Restart);
         if let Some(target) = target(invocation) {
             self.method.clone_into(&mut target.method);
-            // A `#[missing]` method has no instance that could be failing.
+            // A `#[missing]` method runs when there is no running instance, so its error must not mark an instance as failing.
             target.is_rejected = role == SagaRole::Missing;
         }
 
@@ -253,10 +253,10 @@ impl SagaCall {
         Ok(())
     }
 
-    /// Returns the error for a message that no method can take. The sender of a request learns the reason.
+    /// Returns the error for a message that no method can take. In request/reply, the caller is told the reason.
     fn reject(&self, invocation: &mut Invocation, reason: &str) -> ListenerError {
         if let Some(target) = target(invocation) {
-            // A timeout must stay pending, so that it can be retried.
+            // A timeout is not marked as rejected, because it must stay pending so that it can be retried.
             target.is_rejected = self.route.method(SagaRole::Timeout).is_none();
         }
         ListenerError::reject(format!(

@@ -18,7 +18,7 @@ pub(super) struct CatchUp(Mutex<Option<Behind>>);
 
 #[derive(Debug)]
 struct Behind {
-    /// The last steady time at which the listener could not receive.
+    /// The last time at which the listener could not receive, according to `Clock::steady`.
     since: Timestamp,
     idle_samples: u32,
 }

@@ -16,7 +16,7 @@ use super::store::SagaStore;
 #[derive(Debug)]
 pub(super) struct SagaContext {
     pub(super) listener: Arc<SagaListener>,
-    /// The instance that a failure of this invocation concerns, once it has been locked.
+    /// The saga instance in which a failure of this call is recorded. It is set once the instance has been locked.
     pub(super) target: Option<SagaTarget>,
 }
 
@@ -55,7 +55,7 @@ impl SagaListener {
         }
     }
 
-    /// Returns the queue through which a stored copy of `message` reaches its method and nobody else.
+    /// Returns the queue to which a stored copy of `message` is sent. The queue must lead to the same saga method, and to no other consumer.
     pub(super) fn return_queue(&self, message: &Message) -> Option<Destination> {
         if let SagaInput::Topic { return_queue } = self.input {
             return Destination::queue(return_queue).ok();
@@ -63,7 +63,7 @@ impl SagaListener {
         let queue = if self.destination.is_physical() {
             &self.destination
         } else {
-            // A broker that forwards a message can keep the sender's destination, which has other consumers.
+            // If the broker has forwarded the message, its header may still name the original destination, which has other consumers. Use the header only if it names one of this listener's queues.
             let sent_to = message.headers().destination.as_ref();
             sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
         };

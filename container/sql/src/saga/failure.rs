@@ -1,4 +1,4 @@
-//! Stores a failed message with its instance, so that it holds back only that instance's later messages.
+//! Stores a failed message with its saga instance, so that it holds back only that instance's later messages.
 
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl FailedStep<'_> {
 
         let error = match tokio::time::timeout(LOCK_TIMEOUT, self.commit(&store, saga, &target)).await {
             Ok(Ok(custody)) => return custody,
-            // A duplicate has succeeded since the rollback, or only the answer to the commit was lost.
+            // The message has been processed after all. Either a duplicate has succeeded since the rollback, or the commit succeeded and only its answer was lost.
             Ok(Err(InboxError::Duplicate)) => return Custody::Duplicate,
             Ok(Err(error)) => error_chain(&error),
             Err(elapsed) => elapsed.to_string(),
@@ -77,12 +77,12 @@ impl FailedStep<'_> {
         if let Some(target) = &self.target {
             return Some(target.clone());
         }
-        // Either the database is down, or middleware holds back every instance.
+        // The message was postponed before an instance was locked. Either the database is down, or middleware is holding back all messages, so no single instance is at fault.
         if self.is_postponed() {
             return None;
         }
 
-        // An instance waits for a message that it has sent to itself. The instance must therefore learn of the failure, even if middleware or the converter has refused the message.
+        // When an instance sends a message to itself, such as a timeout, it waits for that message to arrive. The instance must therefore learn of the failure, even if middleware or the converter has refused the message.
         let Envelope { key, method, .. } = Envelope::of(self.invocation.message())?;
         let key = key.to_owned();
         let route = method.to_owned();

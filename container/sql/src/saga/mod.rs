@@ -1,6 +1,6 @@
 //! Sagas: listeners that share the stored state of one business process.
 //!
-//! An *instance* is one run of the process, and is identified by a key. A *step* is the transaction in which an instance processes one message.
+//! In this module, an *instance* is one run of the business process, such as one order, and not a running copy of the service. Each instance is identified by a key. A *step* is the transaction in which an instance processes one message.
 //!
 //! This module takes part in the calls of a saga's listeners. It accesses the saga tables only through `store`, and sends messages through the outbox.
 //!
@@ -12,7 +12,7 @@
 //! | `layer`, `context` | Join each handler call as a participant |
 //! | `call`, `admission` | Lock the instance, and choose the method or hold the message |
 //! | `failure` | Takes over a failed message, and counts its attempts |
-//! | `readiness`, `catch_up` | Hold the timeouts back until the inputs have caught up |
+//! | `readiness`, `catch_up` | Hold the timeouts back until the saga's listeners have processed their backlogs |
 //! | `store` | The tables, and the task that sends due messages |
 
 mod admission;
@@ -118,7 +118,7 @@ impl<S> Saga<S> {
     ///
     /// If the same timeout is already pending, the new timeout replaces it. The timeout's message inherits the properties, the correlation id and the reply destination of the current message.
     ///
-    /// If the instance had already completed before the current message, setting a timeout dead-letters the current message.
+    /// Do not set a timeout in an instance that an earlier message has already completed. Doing so dead-letters the current message.
     pub fn timeout(&mut self, timeout: SagaTimeout<S>, when: impl Into<Deadline>) {
         self.timeout_with(timeout, when, &());
     }

@@ -102,7 +102,7 @@ impl<S, E: IntoListenerError<IS_SEND>, const IS_SEND: bool> StartOutput<S, retur
     }
 }
 
-/// Fails if a newer program has stored the state.
+/// Fails if a newer version of the application has stored the state.
 pub(super) fn check_version<S: SagaState>(instance: &SagaInstance) -> Result<(), String> {
     if instance.version <= S::VERSION {
         return Ok(());

@@ -2,7 +2,7 @@
 //!
 //! The test does not know about these delays, so it would never advance the clock for them.
 //!
-//! A delay ends only after the application has done all its other work. This lets later messages overtake the delayed message wherever they can. The delay of a late retry also lasts through further stages of the test, unless the test meanwhile waits for something other than idle listeners.
+//! A delay ends only after the application has done all its other work. This lets later messages overtake the delayed message wherever they can. The delay of a late retry also lasts through further stages of the test. It ends early if the test waits for something other than idle listeners, such as a reply.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,8 +16,7 @@ use super::{CallId, TestRun};
 const QUIET_TIME: Duration = Duration::from_millis(25);
 /// Replaces [`QUIET_TIME`] for a late retry, which must outlast the test's own queries and calls.
 const LATE_QUIET_TIME: Duration = Duration::from_millis(200);
-/// The longest time for which [`TestRun::keep_delays`] keeps a delay. What the test waits for may itself be waiting for the
-/// delayed message.
+/// The longest time for which [`TestRun::keep_delays`] keeps a delay. The limit is needed because the test may be waiting for a result that depends on the delayed message.
 const MAX_HOLD_TIME: Duration = Duration::from_secs(5);
 
 impl TestRun {

@@ -1,4 +1,4 @@
-//! Tracks the messages that are failing or dead-lettered. A run fails if its fault leaves more such messages behind, whatever the test asserts.
+//! Tracks the messages that are failing or dead-lettered. If a run ends with more such messages than a run without a fault, it fails even if the test's assertions pass.
 
 use std::collections::{HashMap, HashSet};
 
@@ -86,7 +86,7 @@ impl Baseline {
         self.retrying.contains(listener)
     }
 
-    /// Returns whether a message of `run` waits for a retry that the test will not move the clock for.
+    /// Returns whether a message of `run` is waiting for a retry that the test does not expect. The test will not advance the clock for such a retry.
     pub(super) fn has_unplanned_retry(&self, run: &FailedMessages) -> bool {
         run.messages
             .iter()

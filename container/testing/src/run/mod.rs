@@ -70,7 +70,7 @@ pub(super) struct BegunCall {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     AsReported,
-    /// The broker has the acknowledgement, although the fault has kept the listener from learning of it.
+    /// The broker has received the acknowledgement, but the fault has prevented the listener from getting the confirmation.
     Acknowledged,
     /// The fault has caused the failure, so the failure is not counted.
     CausedByFault,
@@ -104,7 +104,7 @@ impl TestRun {
         self.state.lock().excluded.push(kind);
     }
 
-    /// Records that queues in PostgreSQL would be in the application's own database.
+    /// Records that the application's queues, if they are in PostgreSQL, share a database with its data source.
     pub(super) fn on_shared_database(&self) {
         self.state.lock().shares_database = true;
     }
@@ -260,7 +260,7 @@ impl TestRun {
         let mut state = self.state.lock();
         let call = &state.calls[id];
 
-        // The crash at the acknowledgement has already shown whether the rest of the call matters.
+        // Inject no crash once all of the call's messages are acknowledged. Another run crashes at the acknowledgement itself, which already tests the loss of everything after it.
         let may_crash = !(call.is_acknowledged && call.unsettled.is_empty());
         // A listener is meant to give up if its last attempt fails, so no outside call fails in that attempt.
         let may_fail = !state.affected_by(id).into_iter().any(|id| state.calls[id].is_last_attempt);
@@ -349,7 +349,7 @@ impl TestRun {
         verdict
     }
 
-    /// Ends the pause of a rate limit or a circuit breaker, which has counted a call that the fault has wasted.
+    /// Advances the clock past the pause of a rate limit or a circuit breaker. The test does not expect this pause, which comes from a call that failed because of the fault.
     pub(super) fn skip_pause(&self, listener: &str) {
         let Some((listeners, clock)) = self.application.lock().clone() else { return };
         if let Ok(container) = listeners.get(listener)
@@ -410,7 +410,7 @@ impl TestRun {
         let events = vec![sent_to(destination)];
         let call = state.add(Call { events, is_over: true, ..Call::new(OUTBOX) });
 
-        // A destination without a listener gets no duplicate. The test plays its receiver, and any real receiver of an outbox's messages must skip duplicates.
+        // A destination without a listener gets no duplicate. Only the test reads that destination, in place of another service. Skipping the outbox's duplicates is that service's job.
         if !state.is_consumed(destination) {
             return None;
         }

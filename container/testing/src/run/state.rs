@@ -76,11 +76,9 @@ pub(crate) struct RunRecord {
     pub(crate) position: Position,
     /// The effects of the call that got the fault, and of each call that has repeated it.
     pub(crate) attempts: Vec<Vec<String>>,
-    /// The later stages of the test whose calls a late retry of the affected message could wait for. If the retry is late
-    /// in this run, these are the stages that it has waited for.
+    /// The later stages of the test whose calls could overtake the affected message if its retry were late. If the retry is late in this run, these are the stages that ran while the message waited.
     pub(crate) later_stages: BTreeSet<u32>,
-    /// Whether the harness has ended the delay of a late retry after one of the `later_stages`. Otherwise a test that fails
-    /// has only noticed that the message was still waiting.
+    /// Whether the harness has ended the delay of a late retry after one of the `later_stages`. If not, a failed assertion only shows that the message was still waiting, and does not reveal a bug.
     pub(crate) was_overtaken: bool,
     pub(crate) failed: FailedMessages,
     /// The production brokers whose rules have applied. `refusals` has the commands that those rules have refused.
@@ -153,7 +151,7 @@ impl State {
 
         for (id, case) in &self.candidates {
             let call = &self.calls[*id];
-            // A fault inside a call that is meant to fail would hide the failure, which the test may count.
+            // Skip these faults in a call that the test makes fail on purpose. They would replace the intended failure, and the test may count its failures.
             if !(call.has_failed
                 && matches!(case.kind, FaultKind::Crash | FaultKind::Error | FaultKind::Timeout))
             {
@@ -338,7 +336,7 @@ impl State {
         let (kind, timing) = self.take_step(id, operation.action, operation.messages.len(), &faults)?;
         if ends_connection && kind == FaultKind::Disconnect {
             self.loss = Some(id);
-            // A message whose acknowledgement is lost comes again after all of its work has been done.
+            // If the acknowledgement is lost, the message is redelivered although all of its work is done. This redelivery can also be tested as a late retry.
             if let Some(message) = operation.messages.first()
                 && timing == Timing::Before
                 && self.may_delay(id)
@@ -362,13 +360,12 @@ impl State {
         faults: &[(FaultKind, Timing)],
     ) -> Option<(FaultKind, Timing)> {
         let Call { owner, ref connection, .. } = self.calls[id];
-        // A call on a connection without listeners retries a dead letter. It gets no fault, because only an operator would
-        // repeat it.
+        // If the call's connection has no listeners, the call is an operator's retry of a dead letter. It gets no fault, because nothing would repeat it automatically.
         if connection.as_ref().is_some_and(|connection| !self.listener_connections.contains(connection)) {
             return None;
         }
 
-        // Counting messages keeps the numbers of later steps the same, however the batches turn out.
+        // Count messages instead of calls. Batch sizes vary between runs, but each step must have the same number in every run.
         let count = self.counts.entry((owner, action)).or_default();
         let numbers = *count + 1..=*count + messages.max(1) as u64;
         *count = *numbers.end();
@@ -532,8 +529,7 @@ impl State {
         }
     }
 
-    /// Returns whether the message of a call may use up an attempt and be overtaken. A further attempt would upset a test
-    /// that makes the listener retry by itself.
+    /// Returns whether the message of a call may use up an attempt and be overtaken. It may not if the test makes the listener retry on purpose, because the test would not expect the extra attempt.
     fn may_delay(&self, id: CallId) -> bool {
         let call = &self.calls[id];
         call.is_retriable
@@ -572,7 +568,7 @@ impl State {
 
         let is_waiting =
             self.record.fault.is_some() && self.baseline.has_unplanned_retry(&self.record.failed);
-        // A running handler may be about to remove the reason for the failure.
+        // Do not advance the clock while a handler is running. That handler may be about to fix whatever made the message fail.
         if !is_waiting || self.skips == MAX_SKIPS || self.calls.iter().any(Call::is_under_way) {
             return None;
         }

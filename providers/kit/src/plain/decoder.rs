@@ -57,7 +57,7 @@ impl Decoder {
         }
 
         let message = decode(destination.clone(), headers.iter().copied(), payload);
-        // The id of a copied message has become its preserved id.
+        // A message with a preserved id cannot be the model. It may have been copied from another destination, in which case its id header was decoded as the preserved id.
         if message.headers().preserved_id.is_none() && headers.len() <= MAX_HEADERS {
             self.remember(&message, headers);
         }
@@ -68,7 +68,7 @@ impl Decoder {
         let find = |wanted: &str| str::from_utf8(headers.iter().rfind(|(name, _)| *name == wanted)?.1).ok();
         let types = find(HEADER_TYPES).unwrap_or_default();
 
-        // The buffers are reused, because a series may never repeat its headers.
+        // Reuse the buffers. If every message has different headers, this code runs for every message.
         self.headers.resize_with(headers.len(), Header::default);
         for (header, &(name, value)) in self.headers.iter_mut().zip(headers) {
             name.clone_into(&mut header.name);
@@ -122,7 +122,7 @@ impl Decoder {
 
 /// Returns the role of a header of `message` that occurs once and has no declared type.
 fn role_of(name: &str, message: &Message) -> Role {
-    // These headers decide the type of the body, other properties, or whether the ids count.
+    // These headers decide the type of the body, other properties, or whether the ids are valid for this destination.
     let has_effects = name.starts_with("jms-")
         || name.starts_with("dlq")
         || name == Properties::CONTENT_TYPE

@@ -50,7 +50,7 @@ impl Stored {
             if name == DESTINATION
                 && let Some(destination) = &message.headers().destination
             {
-                // No broker tells the reader of a row whether the destination is a queue or a topic.
+                // Store the destination with its scheme, such as `queue://`. The reader of a row has no other way to tell a queue from a topic.
                 *text = destination.to_string();
             } else if text.contains('\0') {
                 // PostgreSQL cannot read JSON that has a NUL character.
@@ -102,7 +102,7 @@ impl Stored {
     }
 }
 
-/// Returns an id that has remained a property, because its producer's name does not start with `ID:`.
+/// Returns a message id that does not start with `ID:`. The decoder does not recognise such an id, and leaves it among the properties.
 fn foreign_id(message: &Message) -> Option<MessageId> {
     let (producer, sequence) = message.properties().get(MESSAGE_ID)?.as_str()?.rsplit_once(':')?;
     Some(MessageId::new(producer.into(), sequence.parse().ok()?))

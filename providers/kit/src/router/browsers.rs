@@ -1,4 +1,4 @@
-//! Passes the messages of queue browsers to the client, as far as their credit allows.
+//! Passes the messages of queue browsers to the client. A browser's *credit* is the number of messages that the client has asked for, and limits how many are passed.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -74,7 +74,7 @@ impl<L: Link> Subscriptions<L> {
             match self.check_sharing(&key, first, subscribe) {
                 Ok(()) => shared = Some(source.clone()),
                 Err(conflict) if self.is_used(&key) => return Err(conflict),
-                // The source only holds delayed messages, so it can be replaced.
+                // The existing source has conflicting settings, but no consumer uses it. It only holds delayed messages, so it can be replaced.
                 Err(_) => {}
             }
         }

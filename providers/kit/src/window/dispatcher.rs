@@ -30,14 +30,12 @@ const REQUEUE_MARGIN: u32 = 20;
 /// How far a message's requeue count may exceed the redelivery limit before the message becomes a
 /// *suspect*, which is delivered alone.
 ///
-/// Delivering suspects alone lets the messages finish that were prefetched ahead of a message that
-/// crashes the process. The crashing message is therefore the oldest message by the time that it
-/// reaches [`REQUEUE_MARGIN`].
+/// A message that crashes the process also raises the requeue counts of the harmless messages that were prefetched ahead of it. Delivering suspects alone lets those messages finish. The crashing message is therefore the oldest message by the time that it reaches [`REQUEUE_MARGIN`].
 const SUSPECT_MARGIN: u32 = 10;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// A local consumer, with its credit and the messages that have been dispatched to it.
+/// A local consumer, with its credit (the number of messages that it may be given) and the messages that have been dispatched to it.
 #[derive(Debug)]
 pub(super) struct Consumer<T> {
     session: SessionId,
@@ -358,7 +356,7 @@ impl<T> Window<T> {
             }
             AckKind::Redelivered { delay, cause } => {
                 for mut entry in entries {
-                    // The prefetched messages have been recalled, so their turns do not count.
+                    // Decide again whether a postponed message goes next. The prefetched messages were taken back before they ran, so they do not count as having had a turn.
                     self.is_postponed_next = !entry.takes_turns && self.backlog.next_turn().is_some();
                     let outcome = record_failure(&mut entry, cause.kind, &consumer.policy);
                     let Some(default_delay) = outcome.delay() else {
@@ -372,8 +370,7 @@ impl<T> Window<T> {
                     let is_throttle = matches!(cause.kind, CauseKind::Resource | CauseKind::Overtaken);
                     let blocks = consumer.policy.blocks_consumer(cause.kind, has_key);
                     let due = if is_throttle && blocks && !consumer.is_open {
-                        // The next consumer would not wait for the delay, so later messages would
-                        // overtake this message.
+                        // Skip the delay, because this consumer has closed. The next consumer would not wait for the delay, so later messages would overtake this message.
                         now
                     } else {
                         now + delay.unwrap_or(default_delay).min(longest_delay(&entry))
@@ -506,9 +503,7 @@ impl<T> Window<T> {
 
     /// Assigns the ready messages to consumers, oldest first, for as long as a consumer has room.
     pub(super) fn assign_ready(&mut self) {
-        // Each search continues where the previous search ended. An assignment only uses up credit,
-        // so it cannot make a skipped key available. Giving a postponed message its turn can, so
-        // the search then starts over.
+        // Each search continues where the previous search ended. An assignment only uses up credit, so it cannot make a skipped key available. However, giving a postponed message its turn can make a key available, so the search then starts over.
         let mut start = 0;
         self.is_held_up = false;
 
@@ -598,7 +593,7 @@ impl<T> Window<T> {
                 if consumer.policy.orders_ungrouped() {
                     self.ordered_retry_at = self.ordered_retry_at.max(Some(due));
                 }
-                // As after a failure in this process, the message must pass through the broker again before it runs.
+                // Only the broker knows whether a later message has replaced this message. The message must therefore return to the broker before it runs, just as if it had failed in this process.
                 if self.stores_attempts && entry.incoming.may_be_replaced() {
                     self.backlog.unrecorded.push((due, entry.arrival));
                 }
@@ -676,8 +671,7 @@ fn longest_delay<T>(entry: &Entry<T>) -> Duration {
 
 fn record_failure<T>(entry: &mut Entry<T>, kind: CauseKind, policy: &RedeliveryPolicy) -> FailureOutcome {
     let (kind, delay) = match kind {
-        // The broker does not record that a conversion has failed, so any earlier failure may have
-        // been a conversion failure.
+        // Only the first conversion failure is exempt from counting as an attempt. The broker does not record the kind of an earlier failure, so assume that the exemption has been used.
         CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
         // The kit flags the message as redelivered in these cases, and applies no jitter.
         CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),

@@ -34,12 +34,9 @@ pub struct Incoming<T> {
     /// If the redelivery policy allows no further attempt, the kit dead-letters the message without
     /// delivering it. Default: 0.
     pub failures: u32,
-    /// The broker's count of earlier deliveries, for a broker that also counts a message that was
-    /// only prefetched.
+    /// The number of earlier deliveries, as counted by the broker. Use this field if the broker also counts deliveries in which the message was only prefetched, and never reached a handler.
     ///
-    /// Requeues use up attempts, but the message is still delivered when no attempt is left. If the
-    /// requeues exceed the redelivery limit by more than 10, the message may be crashing its consumers. Such
-    /// a message is called a *suspect*, and is delivered alone. Default: 0.
+    /// Each requeue counts as an attempt. However, a handler may never have seen the message, so it is still delivered when requeues have used up all attempts. If the requeues exceed the redelivery limit by more than 10, the message may be crashing its consumers. Such a message is called a *suspect*, and is delivered alone. Default: 0.
     pub requeues: u32,
     /// The number of processes that ended while this message was their [`Window::running_suspect`].
     ///
@@ -51,14 +48,12 @@ pub struct Incoming<T> {
     /// Whether to flag the message as redelivered even if `failures` and `requeues` are both 0.
     /// Default: `false`.
     pub is_redelivered: bool,
-    /// Whether the conversion of the message's payload has failed before. One such failure is free,
-    /// and does not count as an attempt. Default: `false`.
+    /// Whether the conversion of the message's payload has failed before. The first such failure does not count as an attempt. Default: `false`.
     pub has_failed_conversion: bool,
     /// Whether a process has died while it had the message, and the message has not failed in any
     /// other way since.
     ///
-    /// If such a message has a counted failure, its last attempt runs alone, so that no other
-    /// message can make that attempt fail. Default: `false`.
+    /// If such a message has used up at least one attempt, no other message runs during its last attempt. This prevents another message from crashing the process during that attempt. Default: `false`.
     pub was_in_crash: bool,
     /// The time at which the message's redelivery delay ends.
     ///
@@ -252,7 +247,7 @@ impl<T> Window<T> {
             && self.has_demand()
     }
 
-    /// Returns the most messages that any single consumer can take now.
+    /// Returns the largest number of messages that any single consumer can take now.
     ///
     /// Messages with the same key go to one consumer, so this is the upper limit for one key.
     #[must_use]

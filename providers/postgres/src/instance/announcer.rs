@@ -25,16 +25,14 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// A transaction that stays open for longer than this is not announced. A poll finds its messages
 /// instead.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(2);
-/// The id that stands for a transaction that has already committed. As a process id in a
-/// notification, 0 stands for a sender that has not woken its own receivers.
+/// A placeholder id with two uses. As a transaction id, it means that the transaction has already committed. As the process id in a notification, it means that the sender has not woken its own receivers.
 const NONE: i64 = 0;
 /// The id that stands for a transaction of another driver, whose end cannot be observed. Such a transaction is announced
 /// after each of the `UNKNOWN_COMMIT_TIMES`.
 const UNKNOWN: i64 = -1;
 const UNKNOWN_COMMIT_TIMES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
-/// After a transaction could not notify, the process's transactions do not try again for this long.
-/// They rely on announcements instead.
+/// How long this process's transactions stop trying to notify, after one of them found that another transaction was already notifying. They rely on announcements during that time.
 const CONTENTION_TIME: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -63,7 +61,7 @@ impl Instance {
         self.add_announcement(Some(destination.clone()), transaction);
     }
 
-    /// Announces that messages have returned to their queues, where they are behind the receivers' cursors.
+    /// Announces that messages have returned to their queues. A receiver would not find them by itself, because its cursor has already passed their ids.
     pub(crate) fn announce_returns(self: &Arc<Self>) {
         self.poll_requested.notify_one();
         self.add_announcement(None, NONE);
@@ -87,7 +85,7 @@ impl Instance {
     }
 
     pub(super) fn on_notification(&self, payload: &str) {
-        // The application may use the same channel.
+        // Ignore a payload in another format, because the application may use the same channel for its own notifications.
         let Some((process, destination)) = payload.split_once(' ') else { return };
         if process.parse() == Ok(self.process) {
             return;

@@ -1,4 +1,4 @@
-//! The state that all of a process's provider connections to one database share.
+//! Defines an *instance*: the state that is shared by all provider connections from one process to one database.
 //!
 //! Because of this sharing, the load on the database does not grow with the number of provider
 //! connections.
@@ -122,7 +122,7 @@ impl Instance {
             let mut connection = within(self.settings().lease, self.database.connect()).await?;
             // This may wait for the migration of another process.
             within(10 * self.settings().lease, migrate(&mut connection, self.settings())).await?;
-            // A pooler that does not track prepared statements causes errors only with a second connection.
+            // Close this connection instead of reusing it. If a connection pooler does not track prepared statements, the errors appear only once a second connection is used.
             _ = timeout(self.settings().poll_interval(), connection.close()).await;
             self.is_migrated.store(true, Ordering::Relaxed);
         }

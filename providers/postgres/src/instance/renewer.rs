@@ -60,7 +60,7 @@ struct Renewer {
     renewal_problem: Option<String>,
     /// When the instance last had an open connection.
     last_needed: Instant,
-    /// The oldest watermark whose senders have not all ended.
+    /// The oldest watermark that still has an open transaction.
     id_watermark: Option<IdWatermark>,
 }
 
@@ -163,7 +163,7 @@ impl Renewer {
     fn on_failed(&mut self, failure: &Failure) {
         tracing::debug!(%failure, "cannot renew the lease; retrying");
         self.renewal_problem = Some(failure.to_string());
-        // The idle connections are either broken too, or may use up the server's last connections.
+        // Close the idle connections. They may be broken too, or they may occupy the last connection slots of the server, which the renewal needs.
         self.instance.database.close_idle();
         if self.attempts.is_empty() {
             self.next_attempt = Instant::now() + renewal_interval(self.length) / 2;

@@ -61,9 +61,7 @@ impl Instance {
 
     /// Ends the client that holds `client_id`, if that client's lease has lapsed.
     ///
-    /// An outage of the database could also explain the lapse. The new holder cannot rule that out,
-    /// because it has made no renewals of its own yet. It therefore just gives the old holder time
-    /// to reconnect.
+    /// The old holder may still be alive, and may have missed its renewals only because the database was down. This process has made no renewals yet, so it cannot know whether there was such an outage. It therefore gives the old holder time to reconnect.
     pub(super) async fn free_client_id(&self, client_id: Option<&str>) -> Result<(), Failure> {
         let statement = self.database.statement("SELECT * FROM corriere.queue_lapsed_holder($1)");
         if let Some(holder) = self.database.fetch_all(statement.bind(client_id)).await?.pop() {
@@ -78,7 +76,7 @@ impl Instance {
         self.take_over(&clients).await
     }
 
-    /// Ends the lease of a process unless it has been renewed since it had `version`, and returns its clients.
+    /// Ends the lease of `process`, and returns the clients of that process. Does nothing if the lease's version is no longer `version`, which means that it has been renewed.
     async fn end_lease(&self, process: i64, version: i64) -> Result<Vec<i64>, Failure> {
         let statement = self.database.statement("SELECT corriere.queue_end_lease($1, $2)");
         let clients: Vec<i64> =

@@ -21,8 +21,7 @@ use crate::record::duration;
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time between two polls while notifications do not arrive.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The polls at `FAST_POLL_INTERVAL` pause for at least this multiple of their own duration, so that they do not burden a
-/// slow database.
+/// During fast polling, the pause after a poll is at least this many times as long as the poll took. This keeps the polls from overloading a slow database.
 const FAST_POLL_PAUSE_FACTOR: u32 = 10;
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The queue in which the scheduled messages of all topics wait.
@@ -144,7 +143,7 @@ impl Instance {
         Ok(())
     }
 
-    /// Passes the counts of the queues on to the lag gauges of the consumers. The gauges alone never cause a count.
+    /// Passes the counts of the queues on to the lag gauges of the consumers. The queues are never counted just to update these gauges.
     pub(crate) fn update_lags(&self, queues: &[QueueCounts]) {
         for watch in self.watches() {
             let Some(counts) = queues.iter().find(|counts| counts.queue == watch.queue) else { continue };

@@ -1,4 +1,6 @@
-//! The leases that this process holds in a data source. [`corriere_database::lease`] explains how leases work.
+//! The leases that this process holds in a data source.
+//!
+//! A lease gives a process the right to do some work for as long as the process keeps renewing the lease. [`corriere_database::lease`] explains how leases work.
 //!
 //! This module may access the lease rows of `corriere_service`, and may tell `failover` that connections are dead. It knows nothing about the work that a lease protects.
 //!
@@ -9,7 +11,7 @@
 //! | `name` | The name of the leased resource, or the lease's id if the lease has no resource |
 //! | `content` | The lease's length in milliseconds, followed by its id |
 //! | `version` | The time of the latest renewal, according to the database's clock |
-//! | `expires_at` | A time that is never reached, unless the lease has been marked as having missed its renewal |
+//! | `expires_at` | Normally a time in the far future. It changes when another instance notices that the lease has missed its renewal |
 
 mod renewer;
 
@@ -92,7 +94,7 @@ impl Database {
         self.with_renewer(|state| state.is_pinned = true);
     }
 
-    /// Runs the renewer for long enough to end a lease of the usual length whose holder is dead.
+    /// Keeps the renewer running for a while, so that it can end another process's lease if that process has died. The time is enough for a lease of the usual length.
     pub(crate) fn watch_leases(&self) {
         self.with_renewer(|state| {
             state.watches_until = Instant::now().checked_add(self.0.lease.saturating_mul(2));
@@ -131,7 +133,7 @@ impl Database {
         };
         let renewal = Mutex::new(Renewal { length, sent_at: Instant::now() });
         let held = Arc::new(HeldLease { key, renewal, lost: CancellationToken::new() });
-        // The guard exists before the insert, so that dropping it deletes the row if the database's answer is lost.
+        // Create the guard before the insert. If the insert succeeds but its answer is lost, dropping the guard still deletes the row.
         let guard = Guard { database: self.clone(), id, held };
         self.watch_leases();
 

@@ -22,7 +22,7 @@ use crate::database::columns::{duration, millis, text};
 use crate::database::failover::{PING_TIMEOUT, RECONNECT_INTERVAL};
 use crate::database::service_store::FOREVER_MILLIS;
 
-/// The timeout for connecting. The first round may exceed it while the server runs its statement.
+/// The timeout for connecting. It also applies to the first round on a new connection, unless the server is still running that round's statement.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the renewer reads the lease rows while it knows of no lease. The rounds in between only ping.
 const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
@@ -112,7 +112,7 @@ impl Renewer {
         loop {
             match self.try_connect().await {
                 Ok(session) => return session,
-                // A server that has no free connection, or refuses an expired password, still serves its open connections.
+                // A server that has no free connection, or refuses an expired password, still serves its open connections. The leases can then be renewed through the pool.
                 Err(error @ sqlx::Error::Database(_)) if self.round_on_pool().await => {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(%error, "cannot open a connection for renewing the leases; using the others meanwhile");
@@ -153,8 +153,9 @@ impl Renewer {
         Ok(session)
     }
 
-    /// Runs a round on a new connection. If the round waits for a lock, another attempt would only
-    /// add a session to the server.
+    /// Runs a round on a new connection.
+    ///
+    /// The round may exceed the timeout while the server is still running it. It may be waiting for a lock, and a new attempt would only use another connection to wait for the same lock.
     async fn first_round(&self, connection: &mut AnyConnection) -> sqlx::Result<()> {
         let open_at = Instant::now();
         let mut round = pin!(self.round(connection));
@@ -190,8 +191,7 @@ impl Renewer {
 
         let select = format!("SELECT name, content, version, expires_at, {{now}} {LEASE_ROWS}");
         let rows = database.statement(&select).fetch_all(&mut *connection).await?;
-        // Until the read has ended, a new connection must read too. If it only pinged, a locked
-        // table would look like a dead connection.
+        // Postpone the next read only now that this read has finished. If a table lock blocks the read, a replacement connection must block on the same read. If it only pinged, it would succeed, and the blocked connection would be mistaken for a dead one.
         *self.next_read.lock() = sent_at + IDLE_READ_INTERVAL;
 
         let mut others = rows.iter().map(read_row).collect::<sqlx::Result<Vec<_>>>()?;
@@ -268,8 +268,7 @@ fn read_row(row: &AnyRow) -> sqlx::Result<(LeaseRow<RowKey>, bool)> {
     Ok((LeaseRow { id, version, length, missed_for }, is_newly_missed))
 }
 
-/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them. Does nothing if the
-/// server has not moved and one of those connections still works.
+/// Replaces the connections that were open at `asked_at`, and cancels the handlers that use them. Does nothing if the data source still leads to the same server and one of those connections still works.
 async fn replace_connections(database: Database, asked_at: Instant, has_moved: bool) {
     if has_moved || !database.has_working_connection_from(asked_at).await {
         tracing::warn!(database = %database.source(), "the connections to the database are dead; replacing them");

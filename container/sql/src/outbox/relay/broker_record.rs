@@ -65,7 +65,7 @@ impl BrokerRecord {
     /// Records the broker `own`. Waits for up to 6 s to see whether another embedded broker is still running.
     ///
     /// # Errors
-    /// Fails if the database feeds another broker or is unavailable, or if the new broker of a move accepts no connection.
+    /// Fails if the database is unavailable, or if its outbox already publishes to another broker. When the data source is switching brokers, also fails if the new broker does not accept a connection.
     pub(crate) async fn register(
         own: BrokerName,
         factory: &ConnectionFactory,
@@ -79,7 +79,7 @@ impl BrokerRecord {
         loop {
             let entry = record.read().await.map_err(record.database.source().error("query"))?;
             let has_renewed = *first_renewal.get_or_insert(entry.renewed_at) != entry.renewed_at;
-            // The recorded time is in the future if the database's clock has been set back.
+            // If the database's clock has been set back, the last renewal appears to be in the future. A broker therefore also counts as gone if it has not renewed its name during this wait.
             let is_gone = entry.is_vacant() || (!has_renewed && start.elapsed() > MAX_SILENCE);
             let is_free = is_gone || record.is_own(&entry.name);
 
@@ -156,7 +156,7 @@ impl BrokerRecord {
         if self.is_embedded() {
             let update = "UPDATE corriere_outbox_lease SET broker_renewed_at = 0 WHERE broker = ?";
             let update = self.database.statement(update).bind(&self.own.name);
-            // After a failure, the name lapses by itself.
+            // A failure can be ignored, because the name expires once it is no longer renewed.
             _ = timeout(RENEWAL_INTERVAL, self.database.execute(update)).await;
         }
     }

@@ -54,7 +54,7 @@ pub(super) struct Relay {
     pub(super) database: Database,
     pub(super) tables: Tables,
     pub(super) route: Arc<Route>,
-    /// The database's record of the broker that the outbox feeds, or `None` under the test kit.
+    /// The database's record of the broker that the outbox publishes to, or `None` under the test kit.
     pub(super) broker: Option<BrokerRecord>,
     pub(super) send_target: Option<SendTarget>,
     pub(super) options: OutboxOptions,
@@ -196,7 +196,7 @@ impl Relay {
             return Ok(session.clone());
         }
 
-        // A client id is exclusive, so the relay must not compete with the application for it.
+        // Only one connection at a time can use a client id, so the relay must not take the application's id.
         let connection = self.route.factory.clone().without_client_id().create_connection().await?;
         let session = connection.create_session(AcknowledgeMode::Auto).await?;
         if let Some(target) = &self.send_target {
@@ -208,7 +208,7 @@ impl Relay {
         Ok(session)
     }
 
-    /// Periodically checks that the database can be written, and that it still feeds this application's broker.
+    /// Periodically checks that the database can be written, and that its outbox is still assigned to this application's broker.
     async fn watch(&self) {
         let Some(broker) = &self.broker else { return };
         let mut is_failing = false;

@@ -1,8 +1,8 @@
 //! Publishes one batch of outbox rows.
 //!
-//! Message groups are published concurrently. Within a group, a row is sent only after the broker has confirmed
-//! the previous row. Two relays that overlap after a lease has expired can therefore publish duplicates, but the
-//! first copies of a group's messages still arrive in order.
+//! Message groups are published concurrently. Within a group, a row is sent only after the broker has confirmed the previous row.
+//!
+//! If a relay's lease expires during a batch, a second relay can publish the same rows. This causes duplicates. But both relays send in order, so the first copies of a group's messages still arrive in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ impl Batch<'_> {
         let send = async {
             let producer =
                 producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
-            // Each send names its own destination, because only some of the rows for one destination may be replies to a request.
+            // Pass the destination with each send, although the producer already has one. The value also says whether it is a reply address, which can differ between rows for the same destination.
             producer.send_with(Some(destination), &message, &options).await
         };
 

@@ -32,12 +32,11 @@ impl Recipient {
         let candidates = if own.is_empty() { &others } else { &own };
         let Some(first) = candidates.first() else { return Self::without_data_source(factory, dialect) };
 
-        // The data source selects the broker, so the broker is known only if all candidates have the same one.
+        // Each data source has its own broker. If several data sources are possible, the broker is known only if they all use the same broker.
         let has_one_broker = candidates.iter().all(|route| route.factory.is_same(&first.factory));
         let factory = has_one_broker.then(|| first.factory.clone());
         if candidates.iter().any(|route| route.namespace != first.namespace) {
-            // Startup allows data sources with different schemas only in tests, whose connections have their schema in the
-            // `search_path`.
+            // Data sources can have different schemas only in tests. A test's connection has its own schema in the `search_path`, so let the connection choose the schema.
             return Self {
                 namespace: Namespace::of_connection(dialect),
                 route: None,

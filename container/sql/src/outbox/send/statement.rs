@@ -38,7 +38,7 @@ const MYSQL_ROWS: &str = "SELECT {now}, id, destination, COALESCE(outbox_group, 
 ///
 /// With another driver, run [`sql`](Self::sql), and bind [`text`](Self::text) and [`bytes`](Self::bytes) as its two parameters. The contents of these three values are an implementation detail. With any driver, run the same statement again only after a rollback.
 ///
-/// The messages are delivered in the same way as with [`SendInTransaction`](crate::SendInTransaction). However, the statement returns no result. If PostgreSQL drops a message immediately, for example as a duplicate, the metrics therefore do not count that message.
+/// The messages are delivered in the same way as with [`SendInTransaction`](crate::SendInTransaction). However, the statement returns no result. The metrics therefore miss a message that PostgreSQL discards immediately, for example as a duplicate.
 ///
 /// ```
 /// // Needs Corriere's `postgres`, `mysql` or `sqlite` feature.

@@ -42,7 +42,7 @@ pub(super) fn address(message: &mut Message, key: &str, method: &str) {
     dead_letter::remove_send_instructions(message);
 
     let properties = message.properties_mut_unchecked();
-    // The copy is not the scheduled message that these ids name.
+    // Remove the scheduler's job ids, because they identify the original message and not this copy.
     for property in [JOB_ID, ORIGINAL_JOB_ID] {
         properties.remove(property);
     }
@@ -78,7 +78,7 @@ pub(crate) fn timeout_message(json: String, cause: &Message) -> Message {
     message
 }
 
-/// Returns the correlation id for a copy of `message`. A requester may be waiting for the id of the original.
+/// Returns the correlation id for a copy of `message`. The copy gets a new message id, but a requester may be waiting for a reply that refers to the original's id.
 fn reply_correlation_id(message: &Message) -> Option<String> {
     let headers = message.headers();
     match (&headers.correlation_id, &headers.reply_to) {
@@ -88,8 +88,7 @@ fn reply_correlation_id(message: &Message) -> Option<String> {
     }
 }
 
-/// Returns the deduplication key of `message`. It includes the destination, because a method with a wildcard or a list
-/// receives a copy of one send from each matching destination.
+/// Returns the deduplication key of `message`. It includes the destination, because a method can listen to several destinations through a wildcard or a list. One send can then reach the method once through each destination, and these copies are not duplicates.
 pub(super) fn deduplication_key(message: &Message) -> Option<String> {
     identity::at(message, &source(message))
 }

@@ -31,7 +31,7 @@ pub enum Place {
     Next,
     /// The message is new, and earlier messages must be applied first.
     Last,
-    /// The message is a copy that has arrived out of turn. Its row will be sent again.
+    /// The message is a copy of a queued message that is not next in line. Another copy will be sent when its turn comes.
     Premature,
 }
 
@@ -160,7 +160,7 @@ impl SagaInstance {
 
     /// Locks an instance, and inserts its row if the row does not exist yet.
     ///
-    /// The new row makes the start message and a message that arrives before the start wait for each other too.
+    /// Inserting the row provides something to lock before the instance has started. The start message and an early message therefore cannot be processed at the same time.
     pub(super) async fn lock(
         connection: &mut AnyConnection,
         namespace: &Namespace,
@@ -408,7 +408,7 @@ impl SagaInstance {
 
         let last = self.record.queued.last().and_then(|last| last.name.split(' ').nth(1)?.parse().ok());
         let number = last.map_or(0, |last: u64| last.saturating_add(1));
-        // The inbox records the original's key with this transaction, so the copies need a new one.
+        // This transaction records the original's deduplication key in the inbox. The copies need a new key, or the inbox would skip them as duplicates.
         let name = format!("{QUEUED_PREFIX}{number:012} {}", ConnectionId::unique());
         self.hold(name.clone(), NEVER, method, queue, message.clone(), &name)?;
 
@@ -449,7 +449,7 @@ impl SagaInstance {
         }
     }
 
-    /// Makes the next queued message return at once.
+    /// Ends the delay of the next queued message, so that it is sent at once.
     fn stop_waiting(&mut self) {
         self.record.needs_newer_program = false;
         self.record.scheduled = None;

@@ -164,7 +164,7 @@ impl SagaStore {
 }
 
 impl SagaStoreInner {
-    /// Wakes the background tasks that the committed changes to an instance concern.
+    /// Wakes the background tasks that have new work after an instance's changes have committed.
     fn announce(&self, saved: Saved) {
         if saved.has_sent {
             self.outbox.route().announce_sends();

@@ -140,7 +140,7 @@ pub struct SagaRecord {
     /// instance.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_damaged: bool,
-    /// Whether a message has reached a program that is too old for the state, and no method has succeeded since.
+    /// Whether a message has reached a version of the application that is too old to read the state. The flag is cleared when a method succeeds.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_newer_program: bool,
     /// The latest events, oldest first.

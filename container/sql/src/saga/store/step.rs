@@ -17,7 +17,7 @@ use crate::database::failover::in_time;
 use crate::database::{HandlerTransaction, columns};
 use crate::inbox::{Inbox, InboxError, InboxTransaction, KeyLock};
 
-/// The lock of each instance that a step of this process uses or waits for, by saga and key.
+/// An in-process lock for each saga instance that a step is using or waiting for, by saga name and key.
 pub(super) type Turns = HashMap<(String, String), Weak<Mutex<()>>>;
 
 /// An inbox transaction that has locked one instance. Committing it writes the changes to

@@ -34,7 +34,7 @@ pub(crate) const SCHEMA: Schema<'_> = Schema {
 pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
 /// The start of the row name of a timeout. The name of its method follows.
 pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
-/// The shortest time after which a message that no step has processed is sent again, because the broker may have lost it.
+/// The minimum time before an unprocessed message is sent again. Messages are resent because the broker may have lost them.
 pub(super) const RESEND_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_RESEND_INTERVAL: Duration = Duration::from_hours(24);
 const MAX_RELEASED_ROWS: usize = 100;
@@ -67,8 +67,7 @@ pub(super) struct Tables {
     pub(super) namespace: Namespace,
 }
 
-/// Begins a transaction in which a locked row shows its latest version. At MySQL's default isolation level,
-/// locking a missing row would also lock the gap around it, and two starts would deadlock.
+/// Begins a transaction in which locking a row reads its latest version. At MySQL's default isolation level, locking a missing row would also lock the gap around it, and two starts would deadlock.
 pub(super) const BEGIN: BeginStatement = |dialect| {
     Some(match dialect {
         Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
@@ -199,7 +198,7 @@ impl Tables {
             return Ok(());
         }
 
-        // A waiting instance must outlive its held messages, which its start has to release.
+        // Keep an instance that still has held messages. If it is waiting for its start, those messages must be delivered when it starts.
         let delete = "DELETE FROM corriere_saga WHERE status = ? AND saga = ? AND status_since <= ? AND NOT EXISTS \
             (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
              AND h.instance_key = corriere_saga.instance_key)";
