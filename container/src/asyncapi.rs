@@ -95,7 +95,7 @@ impl Builder {
 
         let mut operations = Vec::new();
         for (destination, payload) in (listener.payload_types)().sent {
-            // An unknown name fails the send, so it is not a part of the application's API.
+            // A send to an unknown destination name always fails, so leave that destination out of the document.
             let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else { continue };
             let types =
                 if matches!(destination, DestinationRef::Typed(..)) { vec![payload] } else { Vec::new() };
@@ -135,7 +135,7 @@ impl Builder {
 
             if let Some(generate) = payload.schema {
                 let mut schema = generate(&mut self.schemas);
-                // The generator converts only its named definitions to draft 7.
+                // The generator converts only its named definitions to JSON Schema draft 7, so convert this schema here.
                 self.schemas.transforms_mut().for_each(|transform| transform.transform(&mut schema));
                 message["payload"] = schema.to_value();
             }

@@ -36,7 +36,7 @@ pub fn listeners(builder: &ApplicationBuilder) -> Vec<ListenerDef> {
     builder.selected_listeners()
 }
 
-/// Installs the global subscriber unless there is one, and warns if `RUST_LOG` is invalid.
+/// Installs the global `tracing` subscriber unless one is already installed, and warns if `RUST_LOG` is invalid.
 pub fn install_logging(subscriber: impl Subscriber + Send + Sync) {
     logging::install(subscriber);
 }
@@ -46,7 +46,7 @@ pub fn kill(container: &ListenerContainer) -> impl Future<Output = ()> + use<> {
     container.kill()
 }
 
-/// Returns the destination of each request that a running handler is waiting for, at most one for each handler.
+/// Returns the destinations of the requests for which running handlers await a reply. The list has at most one destination for each handler.
 #[must_use]
 pub fn awaited_requests(container: &ListenerContainer) -> Vec<Destination> {
     container.awaited_requests()
@@ -57,7 +57,7 @@ pub async fn claim_due_occurrences(container: &ListenerContainer) -> Option<bool
     Some(container.settings().job.as_ref()?.tick().await.is_none())
 }
 
-/// Returns the steady time until which middleware, such as a rate limit, has paused the listener.
+/// Returns the end of the pause that middleware, such as a rate limit, has imposed on the listener. The value is in steady (monotonic) time.
 #[must_use]
 pub fn paused_until(container: &ListenerContainer) -> Option<Timestamp> {
     container.paused_until()

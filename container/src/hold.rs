@@ -11,7 +11,7 @@ use crate::display;
 
 /// The longest wait for a limit that counts as short.
 ///
-/// A worker that must wait longer returns its prefetched messages to the broker, provided that returning them costs nothing.
+/// A worker that must wait longer returns its prefetched messages to the broker, provided that returning them has no side effects, such as using up an attempt or changing their order.
 pub(crate) const MAX_SHORT_HOLD: Duration = Duration::from_secs(5);
 
 /// Describes what keeps a listener from starting more messages, and until when.

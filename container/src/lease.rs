@@ -2,8 +2,8 @@
 //!
 //! A lease is renewed in the background for as long as its Rust value exists. Another instance can end the lease in two cases:
 //!
-//! - A running instance has watched the lease go unrenewed for the lease's whole length. An instance cannot watch during an outage of the database, so an outage ends no lease.
-//! - The lease's renewal was missed six lease lengths ago. Any instance may then end the lease.
+//! - That instance has been watching the lease for one full lease length, and has seen no renewal. An instance cannot watch while the database is down, so an outage does not end a lease.
+//! - The renewal is overdue by six times the lease length. Any instance may then end the lease.
 //!
 //! A lease that is not renewed passes through the following stages. Its holder chooses the stage at which its work stops:
 //!

@@ -8,11 +8,11 @@
 //!
 //! - An *output* is a message that a handler produces: its reply, or a transacted send that the machine holds for it.
 //! - The *window* contains the worker's unsettled messages, oldest first. Each message is in one `Stage`. `docs/architecture.md` has a diagram of the stages.
-//! - A *run* is one or more of the oldest messages that take a step together.
+//! - A *run* is one or more of the oldest messages that go through a step, such as a send or a commit, together.
 //! - A message is *alone* if the worker receives nothing more until that message is settled. Such a message is always the last in its window.
 //! - The *current* message is the message whose handler is running, or which is alone. The other messages in the window are the *earlier* messages.
 //! - A *participant*, such as an inbox or a saga, has work of its own to commit before the message is acknowledged.
-//! - A message is *overtaken* if an earlier message has returned to the broker, and the message must follow it.
+//! - A message is *overtaken* if an earlier message has returned to the broker, and this message must be returned too in order to preserve their order.
 //!
 //! # Where the decisions are made
 //!
@@ -37,15 +37,15 @@ pub const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_RUN_BYTES: usize = 256 * 1024;
 /// The minimum size that an output counts as. Brokers charge about this much for an empty message.
 const MIN_OUTPUT_BYTES: usize = 1024;
-/// How long finished messages are collected into a run if the handlers follow each other without suspending.
+/// How long the worker collects finished messages into one run while its handlers keep returning without ever suspending.
 const MAX_GATHERING_TIME: Duration = Duration::from_millis(1);
 /// How long a single message may stay unconfirmed before it counts as slow.
 ///
-/// The broker's flow control rejects a run of several messages at once, but blocks a single message without telling the client. A slow message may therefore be blocked, so the worker handles at most [`MAX_MESSAGES_AHEAD`] further messages.
+/// When a destination is full, the broker rejects the outputs of a run of several messages immediately. For a single message, the broker instead blocks the send without telling the client. A slow message may therefore be blocked, so the worker handles at most [`MAX_MESSAGES_AHEAD`] further messages.
 pub const SLOW_THRESHOLD: Duration = Duration::from_millis(20);
 /// The number of finished messages that may wait behind a slow message.
 ///
-/// If the broker is merely far away and not blocked, these messages keep it busy.
+/// If the broker is merely far away and not blocked, working ahead by this many messages keeps the broker busy.
 pub const MAX_MESSAGES_AHEAD: usize = 32;
 /// How long a paused or stopping worker waits for one message's outputs before it assumes that they are blocked.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
@@ -125,7 +125,7 @@ pub enum DeliveryOutcome {
 /// The container offers a failed message to the participant, such as a saga. This value is the participant's answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Custody {
-    /// The broker keeps the message, and its disposition applies.
+    /// The broker keeps the message, and the error's disposition applies.
     Broker,
     /// The participant has stored the message for another attempt, so the container acknowledges it.
     Stored {
@@ -138,7 +138,7 @@ pub enum Custody {
     },
     /// The participant has already stored or finished the message, so the container acknowledges it.
     Duplicate,
-    /// The message has used up the attempts that the participant has counted, and is dead-lettered.
+    /// The message has no attempts left according to the participant's count, so it is dead-lettered.
     Exhausted,
     /// The participant is unavailable. The message keeps its place in the broker's queue, and the attempt does not count.
     BackPressure,
@@ -165,9 +165,9 @@ pub struct Setup {
     pub prefetch: Option<u32>,
     /// Whether the worker waits for the broker to confirm each ack, because `jms.sendAcksAsync` is `false`.
     pub waits_for_acks: bool,
-    /// Whether the listener itself has set `non_blocking`, and so has given up the order of its ungrouped outputs.
+    /// Whether the listener itself sets `non_blocking = true`. Such a listener accepts that outputs without a message group can be reordered.
     pub is_non_blocking: bool,
-    /// Whether the retry of a message without a group holds up the later messages without a group.
+    /// Whether messages without a group stay in order. If so, they wait while an earlier message without a group is being retried.
     pub orders_ungrouped: bool,
     /// Whether a rejected commit is guaranteed to have had no effect. Without this guarantee, as on RabbitMQ, retrying a run would duplicate sends.
     pub has_atomic_commits: bool,
@@ -177,7 +177,7 @@ pub struct Setup {
     pub remedy: Option<Remedy>,
 }
 
-/// A way to free the prefetched messages behind a blocked output.
+/// A way to release a worker's prefetched messages while the worker is waiting for a blocked output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     /// Close the consumer, and keep waiting.
@@ -195,7 +195,7 @@ pub struct Arrival {
     pub bytes: usize,
     /// Whether a message is flagged as redelivered.
     pub is_redelivered: bool,
-    /// Whether one more counted failure dead-letters the first message.
+    /// Whether the first message is on its last attempt, so that it is dead-lettered if another failure is counted.
     pub is_last_attempt: bool,
     /// A hash of the first message's group or binary key, if it has one.
     pub group: Option<u64>,
@@ -237,7 +237,7 @@ pub struct Failure {
 impl Failure {
     /// Makes a rate-limited message return to its place in the queue at once, as it would after back pressure.
     ///
-    /// The message then has no delay of its own, and waits only for the listener's hold. It therefore runs first, no matter how the hold ends.
+    /// The message then has no delay of its own, and waits only for the listener's hold. The message therefore runs first, whether the hold expires or is ended early.
     pub(crate) fn wait_in_place(&mut self) {
         self.kind = CauseKind::Resource;
         self.disposition = Disposition::RateLimited { delay: Duration::ZERO };
@@ -351,7 +351,7 @@ pub struct Release {
 pub enum Report {
     /// The handler has succeeded.
     Handled(DeliveryOutcome),
-    /// The message was returned to the broker without an outcome. The cause is the given failure, or an earlier message if the value is `None`.
+    /// The message was returned to the broker without an outcome. The value is the failure that caused this. It is `None` if the message only had to follow an earlier message back to the broker.
     Requeued(Option<Box<Failure>>),
     /// The handler or the settlement has failed.
     Failed(Box<FailureReport>),
@@ -370,7 +370,7 @@ pub struct FailureReport {
     pub is_repetition: bool,
 }
 
-/// Where a message is on its way out of the window.
+/// How far the settlement of a message has progressed.
 #[derive(Debug)]
 enum Stage {
     /// The message's handler is running.
@@ -468,11 +468,11 @@ pub struct Unsettled<M> {
 /// 2. Call [`on_received`](Self::on_received), and run the handler. For each transacted send of the handler, ask [`can_hold`](Self::can_hold) whether the machine can retain the send. Call [`take_turn`](Self::take_turn) before any other use of the session.
 /// 3. Pass the handler's reply to [`on_output`](Self::on_output), and call [`on_finished`](Self::on_finished).
 ///
-/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. With a closed consumer, a rejected commit would requeue a whole run. Retrying that run would then commit outputs for messages that the session no longer holds.
+/// Close the consumer only while there are no earlier messages, or as a [`Remedy`]. If the consumer were closed, a rejected commit would return all messages of the run to the broker. The machine would then retry the run, and commit the outputs of messages that the session no longer has.
 #[derive(Debug)]
 pub struct Machine<M, O> {
     setup: Setup,
-    /// Whether a message may be in the window together with the next one.
+    /// Whether the worker may receive its next message before the previous message is settled.
     can_overlap: bool,
     window: VecDeque<Entry<M, O>>,
     /// The size of the window's messages and outputs.
@@ -482,7 +482,7 @@ pub struct Machine<M, O> {
     is_recovering: bool,
     /// The latest backoff before the oldest message's outputs were resent, or zero if they have needed no backoff.
     retry_delay: Duration,
-    /// The number of operations that are waiting for their turn. While any operation waits, the current message cannot become an earlier message.
+    /// The number of operations that are waiting for their turn to use the session. While any operation waits, the worker cannot move on from the current message.
     waiters: usize,
     last_yield: Duration,
     /// The reason why the session must be replaced.
@@ -523,7 +523,7 @@ impl<M, O> Machine<M, O> {
         self.window.is_empty()
     }
 
-    /// Returns whether the worker is running a handler, or waiting for the settlement of a message that is alone.
+    /// Returns whether the worker is running a handler, or waiting for a message to be settled before it may receive again (the message is *alone*).
     #[must_use]
     pub fn has_current(&self) -> bool {
         self.window.back().is_some_and(Entry::is_current)
@@ -611,7 +611,7 @@ impl<M, O> Machine<M, O> {
             && entry.output_bytes + bytes <= MAX_RUN_BYTES
     }
 
-    /// Retains a held send or the reply of the running handler.
+    /// Retains an output of the running handler, which is either a transacted send or the reply.
     pub fn on_output(&mut self, output: O, bytes: usize) {
         let Some(entry) = self.window.back_mut() else { return };
         let bytes = bytes.max(MIN_OUTPUT_BYTES);
@@ -628,7 +628,7 @@ impl<M, O> Machine<M, O> {
 
     /// Decides whether an operation may reach the broker now.
     ///
-    /// The operation must wait as long as it could overtake the outputs of earlier messages, or settle their deliveries. If the operation uses the session, the current message is alone from then on.
+    /// The operation must wait as long as it could overtake the outputs of earlier messages, or settle their deliveries. If the operation uses the session, the current message becomes *alone*: it must be settled before the worker receives again.
     pub fn take_turn(&mut self, access: Access) -> Turn<O> {
         if self.has_earlier() {
             return Turn::Wait;
@@ -659,7 +659,7 @@ impl<M, O> Machine<M, O> {
 
     /// Records that a handler has blocked the worker's task while it waited for its turn.
     ///
-    /// From now on every message is alone, so that no later handler has to wait for its turn.
+    /// From now on every message is settled before the next message is received, so that no later handler has to wait for its turn.
     pub fn on_thread_blocked(&mut self) {
         self.can_overlap = false;
     }
@@ -897,7 +897,7 @@ impl<M, O> Machine<M, O> {
         self.window.iter().take_while(fits).count().max(1)
     }
 
-    /// Chooses the transaction and the patience for a run of the `len` oldest messages.
+    /// Builds a run of the `len` oldest messages, and chooses its `transaction` and its `patience`.
     fn run_of(&self, len: usize) -> SettlementRun {
         let is_alone = self.window[0].is_alone;
         let is_atomic = self.setup.has_atomic_commits;
@@ -912,7 +912,7 @@ impl<M, O> Machine<M, O> {
         };
 
         let patience = match self.setup.remedy {
-            // A message that is alone needs no remedy, because the worker closes its consumer itself while it waits for that message.
+            // No remedy is needed if the message is *alone*. While the worker waits for such a message, it closes its consumer without being told.
             _ if is_alone || !is_atomic => None,
             Some(Remedy::GiveUp(timeout)) => Some(timeout),
             // Flow control rejects a run of several messages instead of blocking it. The consumer must stay open so that the run can be retried.
@@ -972,7 +972,7 @@ impl<M, O> Machine<M, O> {
                 entry.stage = Stage::Retained;
             }
             if !self.can_resend(&rejection) {
-                // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
+                // Either the result of the commit is unknown, or the consumer is gone. In both cases, no particular message can be blamed.
                 self.break_session(rejection.error, 0);
             }
             return;
@@ -1072,7 +1072,7 @@ impl<M, O> Machine<M, O> {
         let (ack, outcome, is_final) = match disposition {
             _ if failure.custody.has_message() => (AckKind::Standard, DeliveryOutcome::Stored, false),
             Disposition::Redeliver { delay } => {
-                // A handler that has released the message itself may have done so without counting the attempt.
+                // If the handler has released the message itself, the attempt may not have been counted. The failure is then not known to be final.
                 let is_last = entry.arrival.is_last_attempt && kind == CauseKind::Failure && !is_settled;
                 (AckKind::Redelivered { delay, cause }, DeliveryOutcome::Redelivered, is_last)
             }
@@ -1119,7 +1119,7 @@ impl<M, O> Machine<M, O> {
             self.break_session(error, 1);
         } else if holds_back {
             let group = self.window[0].arrival.group;
-            // Without atomic commits, the outputs of a later message may already have taken effect.
+            // Do not return a later message whose outputs have already taken effect. That can happen if the broker has no atomic commits.
             let must_follow = |entry: &&mut Entry<M, O>| {
                 entry.arrival.group == group && !matches!(entry.stage, Stage::Accepted)
             };

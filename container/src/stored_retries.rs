@@ -32,7 +32,7 @@ pub trait RetryStore: Debug + Send + Sync {
 
     /// Claims up to `limit` due messages by assigning them to the lease with the id `holder`.
     ///
-    /// The claim expires when that lease ends. If `for_batch` is set, the result ends with the first message that has failed or been claimed before.
+    /// The claim expires when that lease ends. If `for_batch` is set, claiming stops after the first message that has previously failed or been claimed.
     async fn claim(
         &self,
         owner: &str,
@@ -85,7 +85,7 @@ pub trait RetryStore: Debug + Send + Sync {
 pub enum RetryState {
     /// The handler gets the message again.
     Retrying,
-    /// The dead letter of the message is sent again, because the broker has not accepted it.
+    /// The message is sent to its dead-letter queue again, because the broker did not accept the previous send.
     /// The handler never gets the message, even if attempts are left.
     DeadLettering,
 }
@@ -114,7 +114,7 @@ pub struct StoredRetry {
     pub is_damaged: bool,
     /// The failures that count towards the redelivery limit.
     pub failures: u32,
-    /// The number of leases on the message that have expired since its last recorded outcome.
+    /// How often a lease has expired while it had this message claimed, counted since the message's last recorded outcome.
     pub crashes: u32,
     /// The latest error.
     pub error: String,

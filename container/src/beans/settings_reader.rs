@@ -240,7 +240,7 @@ impl<'de> Deserializer<'de> for SettingsReader {
     }
 }
 
-/// Rejects the keys that configure where the queues are, if they appear among a bean's settings.
+/// Rejects a key that selects where the queues are stored, if the key was put in a bean's table by mistake.
 ///
 /// Unknown keys normally cannot be detected in a map. The same is true of a tagged enum and of a struct with a flattened field, because serde reads both like a map. However, ignoring a misplaced queue location would let the service run without the configured queues. These keys are therefore rejected even in a map.
 fn reject_queue_location_keys(table: &Map<String, Value>) -> Result<(), SettingsError> {

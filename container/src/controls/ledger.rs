@@ -1,15 +1,18 @@
-//! Divides the permits of a listener among its instances. This module does no I/O.
+//! Divides a listener's permits among the instances of the service.
+//!
+//! A *permit* is the right to run one handler under the `shared_concurrency` limit. Each instance has an *account* in the ledger, which records how many permits the instance holds and wants. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// How long one instance is the first to be given permits, before the order rotates. The order matters if the permits do not
-/// divide evenly.
+/// How often the order of the instances rotates, in seconds.
+///
+/// If the permits do not divide evenly, the first instances in the order get the extra permits. Rotating the order gives every instance a turn.
 const ROTATION_SECONDS: u64 = 5;
 
-/// The account of each instance that holds or wants permits, by the id of its lease.
+/// The accounts of the instances that hold or want permits. Each account is keyed by the id of its instance's lease.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ledger {
     pub(super) accounts: BTreeMap<String, Account>,
@@ -22,7 +25,7 @@ pub(super) struct Account {
 }
 
 impl Ledger {
-    /// Returns how many permits no account holds.
+    /// Returns the number of permits that are still unassigned.
     pub(super) fn free(&self, limit: u32) -> u32 {
         self.accounts.values().fold(limit, |free, account| free.saturating_sub(account.held))
     }

@@ -1,4 +1,4 @@
-//! The limits that a listener shares with its other instances: `shared_concurrency` and a shared `rate_limit`.
+//! The limits that apply to a listener across all instances of the service: `shared_concurrency` and a shared `rate_limit`.
 //!
 //! This folder reaches the data source only through `ServiceStore` and its leases. It reads a listener's definition and
 //! options, and touches no container, broker or message.
@@ -22,7 +22,9 @@ use crate::config::ListenerOptions;
 use crate::hold::HoldReason;
 use crate::listener::ListenerDef;
 
-/// The limits count as slow if a worker waits this long while no worker of this instance is admitted.
+/// The waiting time at which the limits count as slow.
+///
+/// Only an uninterrupted wait counts: the time starts again whenever the limits admit any worker of this instance.
 pub(crate) const SLOW_ADMISSION: Duration = Duration::from_millis(250);
 
 /// Returns the name of the crate that declares `listener`.
@@ -32,7 +34,7 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
     listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
 }
 
-/// The shared controls of one listener.
+/// The pause and the limits that apply to one listener in all instances of the service.
 #[derive(Debug)]
 pub struct Controls {
     /// The name of the listener's entries in the store. The name is derived from what the listener consumes.
@@ -42,7 +44,7 @@ pub struct Controls {
     latest_admission: Mutex<LatestAdmission>,
 }
 
-/// The time at which the limits last admitted a worker of this instance, and whether that ended a wait of `SLOW_ADMISSION`.
+/// When the limits last admitted a worker of this instance, and whether that worker's wait had reached `SLOW_ADMISSION`.
 #[derive(Debug)]
 struct LatestAdmission {
     admitted_at: Instant,
@@ -62,7 +64,7 @@ impl Admission {
         self.permit.as_ref().is_none_or(Permit::is_valid)
     }
 
-    /// Counts the messages of the call against the rate. Returns the permit, which the call must keep.
+    /// Counts the handler call's messages against the rate limit. Returns the permit, which the caller must keep while the handler runs.
     pub(crate) fn begin(self, messages: usize) -> Option<Permit> {
         if let Some(slots) = self.slots {
             slots.end(messages.try_into().unwrap_or(u32::MAX));
@@ -70,7 +72,7 @@ impl Admission {
         self.permit
     }
 
-    /// Gives the admission back, because there is no message for it.
+    /// Releases an admission that the worker has not used for any message.
     pub(crate) fn give_back(self) {
         self.begin(0);
     }
@@ -106,7 +108,7 @@ impl Controls {
             if let Some(permits) = &self.permits {
                 admission.permit = Some(permits.acquire().await);
             }
-            // Wait for the rate limit last. It spaces out the starts of the handlers, and a later wait for a permit could bunch them up again.
+            // Wait for the permit first, and for the rate limit last. The rate limit spaces out the handlers' start times. If the workers then had to wait for permits, several handlers could start together after all.
             if let Some(rate) = &self.rate {
                 admission.slots = Some(rate.wait(messages).await);
             }
@@ -120,12 +122,12 @@ impl Controls {
         }
     }
 
-    /// Returns whether a worker that has waited since `asked_at` has seen no admission for [`SLOW_ADMISSION`].
+    /// Returns whether a worker has waited for [`SLOW_ADMISSION`] without any worker being admitted. `asked_at` is the time at which the worker began to wait.
     pub(crate) fn is_stalled(&self, asked_at: Instant) -> bool {
         self.latest_admission.lock().admitted_at.max(asked_at).elapsed() >= SLOW_ADMISSION
     }
 
-    /// Returns whether the latest admission came after a wait of at least `SLOW_ADMISSION` without any admission.
+    /// Returns whether the limits are slow, which means that the most recently admitted worker had stalled (see `is_stalled`).
     pub(crate) fn is_slow(&self) -> bool {
         self.latest_admission.lock().is_slow
     }
@@ -141,7 +143,7 @@ impl Controls {
         }
     }
 
-    /// Waits until the store has the permits back. Call it when the handlers have returned.
+    /// Waits until this instance has returned its permits to the store. Call this method after the handlers have returned.
     pub(crate) async fn wait_until_released(&self) {
         if let Some(permits) = &self.permits {
             permits.wait_until_released().await;

@@ -1,8 +1,8 @@
-//! Limits the running handlers of a listener across its instances.
+//! Limits how many handlers of a listener run at once across all instances of the service.
 //!
 //! A background task adjusts this instance's account in the [`Ledger`] to the number of permits that its workers want. Handling a message therefore needs no SQL statement. An idle instance has no account.
 //!
-//! The task lowers the number of allowed handlers before it writes the account, but raises that number only after the write.
+//! An instance must never run more handlers than its account allows. When the task gives up permits, it therefore lowers the local limit before it writes the account. When it takes permits, it writes the account first.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::store::{EntryKind, ServiceStore};
 use crate::lease::Lease;
 
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the accounts whose leases have ended are closed.
+/// How often to remove the accounts of instances whose lease has ended.
 const CLOSING_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Permits {
 #[derive(Debug, Default)]
 struct Local {
     state: Mutex<State>,
-    /// Notified after each round, and when a handler has ended.
+    /// Notified after each round of the background task, and when a handler has ended.
     changed: Notify,
     demanded: Notify,
 }
@@ -41,7 +41,7 @@ struct Local {
 struct State {
     /// The number of workers that hold a permit or wait for one.
     wanted: u32,
-    /// The highest value of `wanted` since the previous round. `wanted` itself drops whenever a worker is between two messages.
+    /// The highest value of `wanted` since the background task's previous round. `wanted` itself would understate the demand, because it drops whenever a worker is between two messages.
     peak: u32,
     running: u32,
     allowed: u32,
@@ -50,7 +50,7 @@ struct State {
     lease: Option<Arc<dyn Lease>>,
 }
 
-/// The right to run one handler, until it is dropped.
+/// The right to run one handler. Dropping the permit releases it.
 #[derive(Debug)]
 pub(crate) struct Permit {
     local: Arc<Local>,
@@ -64,7 +64,7 @@ impl Permit {
         self.lease.as_ref().is_some_and(|lease| !lease.is_in_doubt())
     }
 
-    /// Waits until another instance may have taken the permit. Cancel safe.
+    /// Waits until the permit can no longer be relied on, because another instance may have taken it. Cancel safe.
     pub(crate) async fn revoked(&self) {
         if let Some(lease) = &self.lease {
             lease.lost().await;
@@ -217,8 +217,9 @@ impl LedgerUpdater {
         Ok(lease)
     }
 
-    /// Removes the accounts whose leases have ended, and returns whether there were any. The leases are read after the ledger,
-    /// so they include the lease of each live account.
+    /// Removes the accounts whose leases have ended, and returns whether there were any.
+    ///
+    /// The leases are read after the ledger. In the opposite order, the lease of a new account could be missing from the list, and that account would be removed by mistake.
     async fn close_ended_accounts(&mut self, ledger: &mut Ledger) -> Result<bool> {
         if ledger.accounts.is_empty() || Instant::now() < self.next_closing {
             return Ok(false);

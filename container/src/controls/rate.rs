@@ -26,7 +26,7 @@ const RESERVATION_LENGTH: Duration = Duration::from_millis(50);
 const CATCH_UP: Duration = Duration::from_millis(20);
 /// How long after its start a slot can still be used.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
-/// The longest time between two reads of the store. Another instance may have returned slots, or the store may be back.
+/// The longest time between two reads of the store. Reading again is worthwhile because another instance may have returned slots, or the store may have recovered from an outage.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -71,7 +71,7 @@ struct Reservation {
 }
 
 impl Reservation {
-    /// Returns when the next slot begins. A changed limit applies at once, whether it is higher or lower.
+    /// Returns the start time of the first slot after this reservation. If the limit has changed, the new limit applies at once, whether it is higher or lower.
     fn end(&self, interval: Duration) -> Duration {
         let Some(gaps) = self.count.checked_sub(1) else { return self.start };
         let last = self.start.saturating_add(self.interval.min(interval).saturating_mul(gaps));
@@ -79,7 +79,7 @@ impl Reservation {
     }
 }
 
-/// A worker's right to use the next slots. The other workers of this instance wait until it [ends](Self::end).
+/// A worker's right to use the next slots. The other workers of this instance wait until the grant [ends](Self::end).
 #[derive(Debug)]
 pub(super) struct SlotGrant {
     client: Arc<ScheduleClient>,
@@ -93,7 +93,7 @@ impl SharedRate {
         Self { client: Arc::new(client), own: Arc::new(Mutex::new(own)) }
     }
 
-    /// Waits for the first of `messages` slots. Cancel safe.
+    /// Waits until the slot for the first of `messages` messages begins. Cancel safe.
     pub(super) async fn wait(&self, messages: u32) -> SlotGrant {
         let mut own = Arc::clone(&self.own).lock_owned().await;
         while own.count < messages || own.next.elapsed() > MAX_LATENESS {
@@ -118,7 +118,7 @@ impl SharedRate {
 }
 
 impl SlotGrant {
-    /// Uses a slot for each of `messages`, which may be fewer than the worker has waited for.
+    /// Uses up one slot for each message. `messages` may be smaller than the number of slots that the worker asked for.
     pub(super) fn end(mut self, messages: u32) {
         let interval = self.client.interval;
         self.own.count = self.own.count.saturating_sub(messages);
@@ -127,11 +127,11 @@ impl SlotGrant {
         }
 
         self.own.next += interval * messages;
-        // A few remaining slots are not worth a statement to return them. This instance uses them, or they lapse.
+        // Returning slots costs an SQL statement, which is not worthwhile for just a few slots. This instance either uses those slots later or lets them expire.
         if interval.saturating_mul(self.own.count) > RESERVATION_LENGTH {
             tokio::spawn(async move {
                 let unused = std::mem::take(&mut self.own.count);
-                // If the slots cannot be returned, the service is only slower than its limit.
+                // Ignore a failure to return the slots. The only effect is that the service runs below its rate limit.
                 _ = self.client.give_back(self.own.reservation, unused).await;
             });
         }
@@ -163,7 +163,7 @@ impl ScheduleClient {
                 schedule.line.drain(..place.map_or(ahead, |place| place + 1));
                 if self.write(reading.version, &schedule).await? {
                     let next = if start > now { read_at + (start - now) } else { read_at - (now - start) };
-                    // A slow store must not make every reservation lapse.
+                    // If the store answered slowly, the reserved slots may already be in the past. Move them forward, or a slow store would make every reservation expire unused.
                     let next = next.max(Instant::now() - CATCH_UP);
                     return Ok(Slots { next, count, reservation: schedule.latest });
                 }
@@ -171,8 +171,7 @@ impl ScheduleClient {
                 schedule.line.push(self.id.clone());
                 self.write(reading.version, &schedule).await?;
             } else {
-                // The instances ahead in the line either reserve, which moves this instance up, or let their time to reserve
-                // pass.
+                // Wait for the instances that are ahead in the line. Each of them either makes its reservation and leaves the line, or misses its turn.
                 let step = self.interval.saturating_mul(count).min(HEAD_START);
                 let wake_at = first_may_reserve_at.saturating_add(step * ahead as u32);
                 sleep(wake_at.saturating_sub(now).clamp(CATCH_UP, MAX_PAUSE)).await;
@@ -180,7 +179,7 @@ impl ScheduleClient {
         }
     }
 
-    /// Shortens `reservation` by its last slots, unless another reservation follows it.
+    /// Removes the last `unused` slots from `reservation`. Does nothing if a later reservation has already been made.
     async fn give_back(&self, reservation: Reservation, unused: u32) -> Result<()> {
         loop {
             let reading = self.store.read(EntryKind::Rate, &self.key).await?;

@@ -18,13 +18,13 @@ pub enum EntryKind {
     Permits,
     /// The summary of an instance.
     Instance,
-    /// A request of one instance to another.
+    /// A request that one instance sends to another instance.
     Order,
-    /// The progress or the result of an order.
+    /// The progress or the result of the request in an `Order` entry.
     Reply,
     /// A count that one instance has stored for all instances to reuse.
     Count,
-    /// The service whose listener has stored retries under a name.
+    /// A record of which service owns the retries that are stored under a given name.
     RetryOwner,
 }
 
@@ -45,7 +45,7 @@ impl EntryKind {
     }
 }
 
-/// The state of an entry at one time.
+/// A snapshot of an entry.
 #[derive(Debug)]
 pub struct Reading {
     /// The content, or `None` if the entry is missing or has expired.
@@ -61,13 +61,13 @@ pub struct Reading {
 /// Every method has a timeout, and holds no lock between two SQL statements.
 #[async_trait]
 pub trait ServiceStore: Leases {
-    /// Returns the contents of the entries of these kinds that have not expired.
+    /// Returns the contents of all unexpired entries of the given `kinds`.
     async fn list(&self, kinds: &[EntryKind]) -> Result<Vec<(EntryKind, String)>>;
 
     /// Reads one entry.
     async fn read(&self, kind: EntryKind, name: &str) -> Result<Reading>;
 
-    /// Writes an entry, which expires after `lifetime` if there is one.
+    /// Writes an entry. If `lifetime` is given, the entry expires after that time.
     async fn put(&self, kind: EntryKind, name: &str, content: &str, lifetime: Option<Duration>)
     -> Result<()>;
 

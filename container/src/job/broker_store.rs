@@ -89,7 +89,7 @@ impl BrokerStore {
     async fn write(&self, claimed: Timestamp, also_to: Option<&Destination>) -> Result<()> {
         let (session, state_queue) = self.open().await?;
 
-        // A run of the job waits for this call. The sends must therefore not wait for space in the broker, which only a run would free.
+        // The sends must fail rather than wait if the broker is full. Waiting could deadlock, because only a run of the job would free the space, and that run is waiting for this call.
         let message = message_for(claimed);
         let options = SendOptions::default().with_timeout(Duration::ZERO);
         if let Some(queue) = also_to {

@@ -28,9 +28,9 @@ pub use self::store::{JobStore, JobStores, Progress};
 
 /// How far the clock may be set back without repeating occurrences, as in Vixie cron.
 const MAX_SET_BACK: Duration = Duration::from_hours(3);
-/// How late an occurrence may be claimed and still get its own run, if runs may overlap. Quartz has the same threshold.
+/// If runs may overlap, an occurrence that is claimed at most this late still gets a run of its own. The Quartz scheduler has the same threshold.
 const MAX_LATENESS: Duration = Duration::from_secs(60);
-/// How often an idle job reads the progress of the other processes, for its status.
+/// How often an idle job refreshes its status by reading the progress that other processes have stored.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a job checks whether the current run, a pause or an outage has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -52,7 +52,7 @@ pub struct Job {
     store: Arc<dyn JobStore>,
     clock: Clock,
     status: Mutex<JobStatus>,
-    /// The time of the next run that this process has most recently written to the job's store.
+    /// The time of the job's next run, as this process last wrote it to the job's store.
     announced: Mutex<Option<Timestamp>>,
     /// The occurrences that the handler has postponed in this process. Each value is the steady time at which the occurrence is redelivered.
     postponed: Mutex<BTreeMap<Timestamp, Timestamp>>,
@@ -61,11 +61,11 @@ pub struct Job {
 /// The state of a job, as this process last saw it.
 #[derive(Clone, Debug, Default)]
 pub struct JobStatus {
-    /// The latest occurrence that a successful run has covered.
+    /// The latest occurrence (scheduled time) whose work a successful run has done.
     pub last_run: Option<Timestamp>,
-    /// The first occurrence that has not been claimed.
+    /// The first occurrence (scheduled time) for which no process has sent the job's message yet.
     pub next_run: Option<Timestamp>,
-    /// Whether a run has failed, and no successful run has covered its occurrence since.
+    /// Whether a run has failed, and no later run has succeeded in doing its work.
     pub is_failing: bool,
     /// Whether a run in any process holds the job's lease. If runs may overlap, they do not take the lease.
     pub is_running: bool,

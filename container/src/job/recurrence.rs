@@ -126,7 +126,7 @@ mod tests {
         Recurrence::cron(expression, zone, Timestamp(0)).unwrap()
     }
 
-    /// Returns what a process claims if it looks every seven minutes.
+    /// Returns the occurrences that a process claims if it checks the schedule every seven minutes.
     fn claims(expression: &str, start: &str, end: &str) -> Vec<Timestamp> {
         let recurrence = in_rome(expression);
         let mut claims = Vec::new();

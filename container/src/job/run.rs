@@ -39,12 +39,12 @@ impl Middleware for Job {
 
 impl Job {
     async fn run(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome> {
-        // A message from an operator has no occurrence time, so it is never skipped as covered by another run.
+        // A message from an operator has no occurrence time, so it is never skipped on the grounds that another run has done its work.
         let occurrence = time_of(invocation.message()).unwrap_or(NEVER);
         let is_exclusive = !self.settings.allow_overlap;
         let is_redelivery = invocation.delivery().delivery_count() > 1 && !invocation.is_dead_letter;
 
-        // Checking before taking the lease lets a backlog drain without any writes.
+        // Check whether the occurrence is already covered before taking the lease. A backlog of covered occurrences can then be skipped without any writes.
         if self.load().await?.covers(occurrence, is_redelivery) && is_exclusive {
             return Ok(self.skip(occurrence));
         }
@@ -78,8 +78,7 @@ impl Job {
             Outcome::Handled { .. } => invocation.on_success(run.succeed(completed)),
             // Release the lease before the process ends, so that the next instance need not wait for it.
             Outcome::Failed(error) if invocation.is_interrupted_by(error) => run.succeed(NEVER).await,
-            // A postponed occurrence comes back without the redelivered flag. If it were recorded as failed, it would be
-            // mistaken for a retried dead letter.
+            // Do not record a postponed occurrence as failed. It comes back without the redelivered flag, and `Progress::covers` treats a failed occurrence without that flag as a dead letter that an operator is retrying.
             Outcome::Failed(error) if let Some(delay) = error.disposition().postponement() => {
                 if is_exclusive {
                     self.postponed.lock().insert(occurrence, self.clock.steady().saturating_add(delay));

@@ -59,7 +59,7 @@ struct Details {
     condition: Option<Condition>,
 }
 
-/// A classification that an extension attaches to its error, because the container cannot infer it from the error's type.
+/// A classification that an extension attaches to its error, because the container cannot infer the classification from the error's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Condition {
     Outage,
@@ -96,7 +96,7 @@ impl ListenerError {
     /// Postponing can change the order of messages.
     ///
     /// - If the message has a message group, only the later messages of that group wait. All other messages can overtake it, even if the listener is exclusive or sets `non_blocking = false`.
-    /// - If the message has no group, other messages normally overtake it. Its worker waits for it only if the listener sets `non_blocking = false`, or if the listener is exclusive and does not set `non_blocking = true`.
+    /// - If the message has no group, other messages normally overtake it. To make the worker wait for the message instead, set `non_blocking = false`. An exclusive listener waits by default, and you can turn that off with `non_blocking = true`.
     ///
     /// If every message must wait, use [`rate_limited`](Self::rate_limited) instead.
     ///
@@ -124,7 +124,7 @@ impl ListenerError {
     ///
     /// If several handler calls return this error, their holds do not add up. Resuming the listener ends the holds. After three holds with no successful call in between, the listener's health is degraded.
     ///
-    /// The message that caused the error keeps its place if the listener preserves its queue's order and the message has no message group. The message is then handled again when the hold ends. In all other cases, the message is [postponed](Self::postpone) by `delay`.
+    /// If the listener preserves its queue's order, a message without a message group keeps its place in the queue after this error. The message is handled again when the hold ends. In all other cases, the message is [postponed](Self::postpone) by `delay`.
     ///
     /// ```
     /// use corriere::prelude::*;
@@ -234,7 +234,7 @@ pub impl ListenerError {
         Self::dead_letter(error)
     }
 
-    /// Marks the error as the end of a call that was interrupted from outside, for example by a shutdown.
+    /// Marks the error as an interruption, which means that the handler call was stopped from outside, for example by a shutdown.
     ///
     /// The message is redelivered at once with the redelivered flag, and does not use up an attempt.
     fn into_interruption(mut self) -> Self {

@@ -208,7 +208,7 @@ pub(super) fn decode<T: DeserializeOwned>(
 ) -> Result<T, ListenerError> {
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {
-        // A message of another type is not an absent payload, even if its body is empty.
+        // Reject a message of the wrong type even if its body is empty. The code below would otherwise treat it as an absent payload.
         if matches!(error, ConversionError::Type { .. } | ConversionError::TypeNotAllowed { .. }) {
             return Err(ListenerError::dead_letter(error));
         }

@@ -27,7 +27,7 @@ impl PayloadTypes {
         let select = |types: &[(bool, PayloadType)]| {
             let mut selected = Vec::<PayloadType>::new();
             for &(applies, found) in types {
-                // The methods of a saga can all take variants of one enum.
+                // Skip duplicates. For example, the methods of a saga can all take variants of the same enum.
                 if applies && !selected.iter().any(|known| known.name == found.name) {
                     selected.push(found);
                 }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 ///
 /// When a listener stops, any handler that is still running after `shutdown_timeout` (default: 20 s) is aborted. To avoid being aborted, a long-running handler can save its progress and return [`ShuttingDown`].
 ///
-/// In both cases, the message is redelivered. The interruption does not use up a delivery attempt, unless the broker itself counts it. For example, ActiveMQ counts an attempt the first time that a message is returned.
+/// The message is redelivered whether the handler is aborted or stops early. The interruption does not use up a delivery attempt, unless the broker itself counts it. For example, ActiveMQ counts an attempt the first time that a message is returned.
 ///
 /// ```
 /// use corriere::prelude::*;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 /// In a test that calls the handler directly, pass `Shutdown::default()`, which never requests a shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    // Every handler call clones this value, and cloning the token itself would take a lock.
+    // The token is in an `Arc` because every handler call clones this value, and cloning the token itself would take a lock.
     stop: Arc<CancellationToken>,
     message: Option<LossWatch>,
 }
@@ -55,7 +55,7 @@ impl Shutdown {
         }
     }
 
-    /// Returns a `Shutdown` that is also requested when `message` is lost.
+    /// Returns a `Shutdown` that is also requested when the broker takes `message` back.
     #[inline]
     pub(crate) fn watching(&self, message: Option<LossWatch>) -> Self {
         Self { stop: Arc::clone(&self.stop), message }
@@ -82,7 +82,7 @@ impl Shutdown {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShuttingDown;
 
-/// The source of every [`ShuttingDown`] error, by which the container recognizes it.
+/// A marker that every [`ShuttingDown`] error has as its source. The container looks for this marker to recognize the error.
 ///
 /// An `#[error(transparent)]` variant hides the error that it wraps, but still exposes that error's source.
 #[derive(Debug, thiserror::Error)]

@@ -145,13 +145,13 @@ impl ListenerContainer {
         self.settings().options.phase
     }
 
-    /// Returns the steady time until which middleware has paused the container.
+    /// Returns the end of the pause that middleware has imposed on the container, in steady (monotonic) time.
     pub(crate) fn paused_until(&self) -> Option<corriere_core::Timestamp> {
         let shared = self.shared();
         shared.chain().pause(&shared.settings.clock).map(|pause| pause.until)
     }
 
-    /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
+    /// Returns the destinations of the requests for which running handlers await a reply. The list has at most one destination for each handler.
     pub(crate) fn awaited_requests(&self) -> Vec<Destination> {
         let windows = self.shared().workers.pool().windows();
         let busy = windows.iter().filter(|(_, window)| window.has_current());
@@ -210,7 +210,7 @@ impl ListenerContainer {
         drain::close(self.shared());
     }
 
-    /// Like [`Self::close`], but waits for the handlers for at most `limit`, if the shutdown timeout is longer.
+    /// Like [`Self::close`], but caps the shutdown timeout at `limit`.
     pub(crate) fn close_within(&self, limit: Duration) {
         drain::close_within(self.shared(), limit);
     }
@@ -271,7 +271,7 @@ impl ListenerContainer {
         holds::status(self.shared())
     }
 
-    /// Returns whether a blocking retry or back pressure holds the listener back.
+    /// Returns whether the listener is held back by back pressure or by a blocking retry, which is a retry that later messages must wait for.
     pub(crate) fn has_awaited_retry(&self) -> bool {
         self.shared().awaited_retries.oldest().is_some()
     }
@@ -421,7 +421,7 @@ where
         Some((Arc::clone(&retries.table), retries.owner.clone()))
     }
 
-    /// Returns the settings that the container was created with, except that their `beans` field is empty.
+    /// Returns the settings that the container was created with, except that the `beans` field is empty.
     fn settings(&self) -> &ContainerSettings {
         &self.shared().settings
     }
@@ -439,7 +439,7 @@ where
     }
 }
 
-/// Suspends a single container without telling the service.
+/// Suspends a single container in this process, without recording a pause for the whole service.
 ///
 /// Applications [pause the listener](crate::service::ListenerHandle::pause) instead.
 pub trait SuspendInternals {
@@ -465,7 +465,7 @@ impl SuspendInternals for ListenerContainer {
     fn resume(&self) -> Result<(), ContainerError> {
         let shared = self.shared();
         if shared.chain().rate_limited.end() {
-            // The workers wait for the end of the hold or for a change of the state.
+            // Wake the workers. They would otherwise sleep until the hold's original end, or until the container's state changes.
             shared.lifecycle.wake_workers();
         }
         self.set_state("resume", ContainerState::Running)

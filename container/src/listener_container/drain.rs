@@ -1,6 +1,6 @@
 //! Shuts a listener container down gracefully by waiting for its running handlers.
 //!
-//! A message that a stop interrupts has not failed. Closing its session would still use up one of its attempts, so the container requeues the message before it closes the session.
+//! A message whose handler is interrupted by the stop has not failed, so it should not lose an attempt. Simply closing the session would use up an attempt. The container therefore requeues the message first, and then closes the session.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,7 +121,7 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
 
     let mut tasks = Vec::new();
     for (worker, window) in windows {
-        // An aborted worker normally abandons its own window, but cannot do so while its handler blocks the thread.
+        // An aborted worker normally gives up its unsettled messages itself. It cannot do that while its handler blocks the thread, so do it here.
         let jobs = window.abandon();
         outcome_log::log_abandoned(shared.listener.id, &jobs);
         for activity in window.take_abandoned() {
@@ -159,7 +159,7 @@ async fn release_abandoned(
 
     let was_settled = invocation.delivery.is_settled();
     let outcome = if was_settled && invocation.has_succeeded {
-        // The aborted worker has requeued the message or submitted its commit, and neither is confirmed.
+        // The aborted worker has either requeued the message or submitted its commit, but the broker has not confirmed that request.
         DeliveryOutcome::Unsettled
     } else {
         match tokio::time::timeout(STEP_TIMEOUT, session.recover(interrupted())).await {

@@ -40,7 +40,7 @@ pub(super) struct Refusal {
 ///
 /// The error handler sees the error first, and can change its disposition. The failed message is then offered to the participants, such as a saga.
 ///
-/// Neither is consulted about a batch. Nor are they consulted if the handler has stopped early for a shutdown, because such a handler has not failed.
+/// Both steps are skipped for a batch. They are also skipped if the handler has stopped early for a shutdown, because such a handler has not failed.
 pub(super) async fn resolve(
     mut error: ListenerError,
     invocation: &mut Invocation,
@@ -58,7 +58,7 @@ pub(super) async fn resolve(
         return describe(error, is_interrupted);
     }
 
-    // Skip the error handler while a schema registry is down. An error handler that dead-letters every conversion failure would otherwise empty the queue.
+    // Skip the error handler while a schema registry is down. An error handler that dead-letters every conversion failure would otherwise dead-letter the whole queue.
     if error.is_outage() && error.source().is::<ConversionError>() {
         return describe(error, false);
     }
@@ -136,7 +136,7 @@ impl Refusal {
         reply.headers_mut().correlation_id =
             headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
 
-        // A listener that never replies reports failures only to temporary destinations. Otherwise, a sender could make any listener write to a destination that the sender may not use.
+        // The sender chooses the reply address, and could abuse that to make any listener write to a destination that the sender has no permission for. A listener that never replies therefore reports failures only to temporary destinations.
         if !listener.replies && !destination.is_temporary() {
             return;
         }
@@ -145,7 +145,7 @@ impl Refusal {
         let send = async {
             let inputs = settings.send_chain.inputs(std::slice::from_ref(delivery));
             let span = inputs.sync_scope(|| settings.send_chain.run(destination, &mut reply))?;
-            // The worker's session may be transacted, and its transaction has been rolled back.
+            // Send through a new session. The worker's own session may be transacted, and its transaction has been rolled back.
             let session = delivery.session().connection().create_session(AcknowledgeMode::Auto).await?;
             let observation = SendObservation::start(span, destination, &reply);
             let sent = session.send_owned(destination, reply, &options).await;

@@ -13,10 +13,10 @@
 //! | --- | --- |
 //! | `worker` | Receives messages, and calls the handler |
 //! | `container`, `registry`, `inspection` | The handles that applications and the console hold |
-//! | `drain`, `stored_retry_poller`, `holds` | The tasks beside the workers: stopping, leasing stored retries, and watching |
+//! | `drain`, `stored_retry_poller`, `holds` | Background tasks that stop the container, claim stored retries, and watch for holds and stalled handlers |
 //! | `settle` | Sends a handler's outputs, acknowledges, and reports the outcome |
 //! | `state` | The state that all the parts above share |
-//! | `connection`, `retries` | The connections to the broker, and the messages that wait outside it |
+//! | `connection`, `retries` | The connections to the broker, and the messages that wait for a retry outside the broker |
 //! | `settings`, `status`, `failure`, `observer`, `error` | Plain data |
 
 mod connection;

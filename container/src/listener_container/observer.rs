@@ -12,7 +12,7 @@ use crate::settlement::DeliveryOutcome;
 pub trait DeliveryObserver: Debug + Send + Sync {
     /// Called with the outcome of each delivery.
     ///
-    /// The worker may already have started the handlers of later messages. It does nothing else until this method returns.
+    /// The worker may already have started the handlers of later messages. The worker does nothing else until this method returns.
     fn on_delivery(&self, report: &DeliveryReport);
 
     /// Called when a worker stalls: messages are waiting, but the worker's prefetch window is full of

@@ -38,7 +38,7 @@ pub struct ContainerSettings {
     /// The kind and name of the topic subscription. An unshared durable subscription requires a factory with a
     /// client id. Default: unnamed.
     pub subscription: SubscriptionKind,
-    /// The Kafka consumer group or the NATS consumer, and the position at which it starts if it is new. Default: taken from the URL.
+    /// The Kafka consumer group or the NATS consumer, and the position at which a new group or consumer starts to read. Default: taken from the URL.
     pub cursor: Cursor,
     /// The queue for the messages that the listener gives up on. Default: the broker's dead-letter queue.
     pub dead_letter_queue: Option<Destination>,
@@ -50,8 +50,7 @@ pub struct ContainerSettings {
     /// set, and otherwise `None`.
     ///
     /// A size of 0 makes workers pull each message on demand. `None` adapts the size to the speed of the
-    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10. In both cases, a
-    /// prefetch size that is configured on the connection factory is an upper limit.
+    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10. A prefetch size that is configured on the connection factory caps both the adaptive size and the fixed size of 10.
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
@@ -193,13 +192,13 @@ impl ContainerSettings {
         self.is_sequential() && self.redelivery_policy().orders_ungrouped()
     }
 
-    /// Returns the redelivery settings of the listener and its URL, with the order that the listener promises.
+    /// Returns the listener's redelivery settings, merged with the settings in the broker URL. The result also says which other messages must wait for a retry in order to stay in sequence.
     pub(crate) fn redelivery(&self) -> RedeliveryOverrides {
         let own = &self.options.redelivery;
         let mut overrides =
             self.factory.redelivery().map_or_else(|| own.clone(), |from_url| own.or(from_url));
         if self.job.is_some() {
-            // The occurrences of a job are independent, so a job's retries never block, whichever policy the job inherits from a container or a URL.
+            // The occurrences of a job are independent, so a retry never makes later occurrences wait. This overrides any policy that the job inherits from a container or a URL.
             overrides.non_blocking = Some(true);
         }
 
@@ -227,7 +226,7 @@ impl ContainerSettings {
         (self.redelivery().apply_to(&base.unwrap_or_default()), is_known)
     }
 
-    /// Returns [`Self::redelivery`] for a consumer of `listener`, with what the provider needs for its dead letters.
+    /// Returns [`Self::redelivery`] for a consumer of `listener`. The result includes the listener's id and dead-letter queue, which the provider needs to write dead letters.
     pub(crate) fn consumer_redelivery(&self, listener: &str) -> RedeliveryOverrides {
         let mut overrides = self.redelivery();
         overrides.listener = Some(listener.into());
@@ -260,8 +259,9 @@ impl ContainerSettings {
         !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }
 
-    /// Returns whether a consumer can close at no cost: prefetched messages keep their attempts and their places in the queue,
-    /// failed messages keep their delays, and no exclusive consumer loses its role.
+    /// Returns whether a consumer can be closed without side effects.
+    ///
+    /// Prefetched messages must keep their attempts and their places in the queue, and failed messages must keep their retry delays. The consumer must not be exclusive, because it would lose that role.
     pub(crate) fn has_free_handover(&self) -> bool {
         !self.destination.consumer_exclusive()
             && self.factory.profile().retry_delays == RetryDelays::StoredByBroker

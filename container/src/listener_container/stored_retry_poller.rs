@@ -7,7 +7,7 @@
 //! # Protocol
 //!
 //! 1. `claim_due_retries` claims due rows. It spawns one task for each row, or one task for all the rows if the listener takes batches.
-//! 2. `outcome_without_handler` sorts out the rows that must not reach the handler.
+//! 2. `outcome_without_handler` deals with the rows that must not reach the handler.
 //! 3. `deliver_to_worker` adds the other rows to `PendingRetries`. A worker calls the handler and settles each message. The loopback connection passes each ack to the task instead of the broker.
 //! 4. `outcome_of_ack` turns the ack into a `RowOutcome`, and sends a dead letter if necessary.
 //! 5. `record_outcome` deletes, reschedules or releases the row.
@@ -21,8 +21,8 @@
 //! - A row is deleted only after its message has been acknowledged, accepted as a dead letter, or discarded as expired and non-persistent. A crash before the deletion can repeat the handler call or the dead letter, but cannot lose the message.
 //! - A lease is renewed for as long as it has a handle. Each task holds a handle until it has recorded the outcomes of all its rows.
 //! - If a claimed row may have been left without a task, the poller must drop its handle of the lease. Otherwise the row would stay claimed, and nobody would run it.
-//! - A lease that ends while a row is claimed counts as a crash of that row. Release a row explicitly wherever possible.
-//! - No claim and no handler call may start under a lease that is in doubt, because another instance may have taken its rows. `worker::retry::handle` makes this check for the handler call.
+//! - If a lease ends while a row is still claimed, a crash is counted against that row's message. Therefore, release a row explicitly wherever possible.
+//! - No claim and no handler call may start under a lease that is in doubt (lost, or renewed too late), because another instance may have taken its rows. `worker::retry::handle` makes this check for the handler call.
 //! - A row in `RetryState::DeadLettering` never reaches the handler again.
 
 use std::sync::Arc;
@@ -46,7 +46,7 @@ use super::state::Shared;
 use crate::lease::Lease;
 use crate::stored_retries::{POLL_INTERVAL, RetryState, StoredRetry, Wait};
 
-/// The error that is recorded for a row whose lease has ended more than once without an outcome.
+/// The error for a row that has repeatedly been claimed under a lease that ended before an outcome was recorded.
 const REPEATED_CRASH_REASON: &str = "its process ended repeatedly; it may crash its consumers";
 /// The delay before the next attempt to send a dead letter that could not be sent.
 const DEAD_LETTER_DELAY: Duration = Duration::from_secs(60);

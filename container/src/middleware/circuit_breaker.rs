@@ -29,8 +29,7 @@ enum State {
     Closed {
         failures: u32,
     },
-    /// The circuit is open, and becomes half-open at `until`. A successful delivery then closes the circuit,
-    /// and a failed delivery reopens it. `periods` is the number of times in a row that the circuit has
+    /// The circuit is open, and becomes half-open at `until`. A delivery to a half-open circuit is called a *trial*. A successful trial closes the circuit, and a failed trial reopens it. `periods` is the number of times in a row that the circuit has
     /// opened.
     Open {
         until: Timestamp,
@@ -43,7 +42,7 @@ impl CircuitBreaker {
         Self {
             threshold: settings.failures,
             open_for: settings.open_for,
-            // A topic consumer stays open and waits for its failed message, so no other message can be tried.
+            // On a topic, a failed trial uses up an attempt by default. A topic consumer stays open and waits for its failed message, so no other message could be used for the next trial.
             count_trials: settings.count_trials.unwrap_or(is_topic),
             clock,
             state: Mutex::new(State::Closed { failures: 0 }),
@@ -100,8 +99,7 @@ impl Middleware for CircuitBreaker {
             return outcome;
         };
 
-        // A permanent error concerns the message, not a dependency. A failed batch is split until a single
-        // message fails, and only that failure counts.
+        // Ignore permanent errors, because they indicate a bad message rather than a failing dependency. A failed batch is split until a single message fails, and only that failure counts.
         if matches!(error.disposition(), Disposition::Redeliver { .. })
             && invocation.deliveries().len() == 1
             && !invocation.is_interrupted_by(&error)

@@ -70,8 +70,7 @@ impl IdempotentConsumer {
         // A handler can roll back or release its message and still return `Ok`.
         let was_released = invocation.session().redelivery_requests() != redelivery_requests;
         if !was_released && !matches!(outcome, Outcome::Failed(_)) {
-            // The reply or the commit can still fail. If the keys were stored now, the redelivery would then be
-            // skipped and the handler's sends would be lost.
+            // Store the keys only after success, because the reply or the commit can still fail. If the keys were stored now, the redelivery after such a failure would be skipped as a duplicate, and the handler's sends would be lost.
             let store = Arc::clone(&self.store);
             let session = invocation.session().clone();
             invocation.holds_key_locks = true;

@@ -49,7 +49,7 @@ pub trait Middleware: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether a handler call holds a resource, such as a database transaction, that would block the next consumer of its message.
+    /// Returns whether a handler call holds a resource, such as a database transaction, that would block another consumer that receives the same message.
     ///
     /// If this method returns `true`, the container cancels the call when the broker takes the message back.
     #[doc(hidden)]
@@ -77,7 +77,7 @@ pub struct Pause {
     ///
     /// A fault degrades the listener's health. A listener on a queue or a shared durable subscription then also releases its prefetched messages, so that other consumers can receive them. However, it keeps the messages if releasing them could break the guaranteed order of a message group or of the queue, as on ActiveMQ.
     ///
-    /// During a pause without a fault, such a listener releases its prefetched messages only if more than five seconds of the pause remain. Even then, it keeps the messages if releasing them would change their order, use up a delivery attempt or give up its role as the exclusive consumer.
+    /// During a pause without a fault, such a listener releases its prefetched messages only if more than five seconds of the pause remain. Even then, the listener keeps the messages if releasing them would have a side effect: changing their order, using up a delivery attempt, or costing the listener its role as the exclusive consumer.
     pub fault: Option<&'static str>,
     pub(crate) reason: HoldReason,
 }

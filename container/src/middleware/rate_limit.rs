@@ -52,7 +52,7 @@ impl Middleware for RateLimit {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
         // The slot is in the future only if several workers received a message at the same time.
         let Some(wait) = self.reserve(invocation.deliveries().len()) else {
-            // Return the message instead of waiting. A long wait here would look like a stalled handler, and would outlast a pause of the listener.
+            // Return the message instead of waiting. A long wait here would look like a stalled handler, and pausing the listener would not end the wait.
             let error = ListenerError::redeliver("another call has reached the `rate_limit`");
             return Outcome::Failed(error.into_interruption());
         };

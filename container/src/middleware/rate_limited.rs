@@ -63,7 +63,7 @@ impl RateLimited {
         let mut latest = self.latest.lock();
         let hold = latest.get_or_insert_default();
 
-        // A call that was already running when the current hold began does not count as a further hold.
+        // A handler that was already running can report a rate limit during the current hold. Do not count that report as another hold.
         if hold.until <= now {
             hold.holds_without_success = hold.holds_without_success.saturating_add(1);
         }

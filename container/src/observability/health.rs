@@ -238,14 +238,15 @@ pub impl Health {
         (!checks.is_empty()).then(|| HealthReport::new(checks))
     }
 
-    /// Declares that an endpoint calls [`Self::record_gauges`], so that nothing is counted between two scrapes.
+    /// Declares that an endpoint calls [`Self::record_gauges`] for each scrape. The gauges are then no longer read periodically in the background.
     #[cfg(feature = "metrics")]
     fn set_scraped(&self) {
         self.is_scraped.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Writes the gauges whose values need I/O into `recorder`. If each scrape has a new recorder, a queue's series end when
-    /// the queue is gone.
+    /// Writes the gauges whose values need I/O into `recorder`.
+    ///
+    /// Pass a new recorder for each scrape, so that the series of a deleted queue disappear from the output.
     #[cfg(feature = "metrics")]
     async fn record_gauges(&self, recorder: &(impl metrics::Recorder + Sync)) {
         let gauges = self.read_gauges().await;
@@ -319,7 +320,7 @@ async fn check_connection(
     factory: &ConnectionFactory,
     timeout: Duration,
 ) -> (String, ComponentHealth) {
-    // A client id is exclusive, so the check must not compete with the application's connection for it.
+    // Connect without the client id. Only one connection can use that id, and the application's own connection needs it.
     let factory = factory.clone().without_client_id();
     let health = match tokio::time::timeout(timeout, reach_any_broker(&factory)).await {
         // A broker's alarm only degrades the health. Consumers must keep running, because consuming can end the alarm.

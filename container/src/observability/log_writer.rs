@@ -13,7 +13,9 @@ use easy_ext::ext;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 const MAX_QUEUED_BYTES: usize = 4 << 20;
-/// How long the program may wait for its log in each second. Within this limit, a line is written before its caller
+/// The maximum time per second that the program spends waiting for log output.
+///
+/// Within this limit, a line is written before its caller
 /// continues, so that the last lines before a crash or an exit are not lost.
 const MAX_WAIT_PER_SECOND: Duration = Duration::from_millis(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);

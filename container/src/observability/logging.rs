@@ -100,9 +100,9 @@ pub fn log_filter() -> Targets {
 }
 
 fn default_filter() -> Targets {
-    // RabbitMQ's client library logs expected answers as errors, such as that a queue has yet to be created.
+    // RabbitMQ's client library logs expected answers as errors, for example when a queue does not exist yet.
     let filter = Targets::new().with_default(LevelFilter::INFO).with_target("lapin", LevelFilter::OFF);
-    // The audit trail must not depend on the general level. A directive that names it still applies.
+    // Keep the audit trail enabled whatever the general log level is. A directive that names `corriere::audit` can still change its level.
     filter.with_target("corriere::audit", LevelFilter::INFO)
 }
 
@@ -140,7 +140,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 }
 
 /// A log format that writes each event on one line. Span fields are omitted because they duplicate the
-/// event's fields. A handler's line gets the ids of its message and of its trace.
+/// event's fields. A line that is logged from a handler also gets the message id and the trace id.
 struct SingleLineFormat;
 
 impl<S, N> FormatEvent<S, N> for SingleLineFormat

@@ -14,8 +14,7 @@ use tokio::sync::Notify;
 use crate::listener::current::ContainerId;
 
 const SLOTS: usize = 2_048;
-/// The number of slots of the table that a route may try. If other routes occupy all of them, the route is neither shown nor
-/// checked.
+/// The maximum number of hash table slots that are probed for a route. If other routes occupy all of these slots, the route is not recorded. The console then does not show it, and it is not checked for a receiver.
 const MAX_PROBES: usize = 8;
 
 /// A hash table of routes that only grows, so that a send takes no lock.
@@ -51,7 +50,7 @@ impl Default for SendTable {
 }
 
 impl SendTable {
-    /// Records the later sends of `chain`, which go through `factory`.
+    /// Starts to record the sends that pass through `chain`. Those sends use `factory`.
     pub(crate) fn observe(self: &Arc<Self>, chain: &SendChain, factory: &ConnectionFactory) {
         chain.observe(Arc::new(Recorder { table: Arc::clone(self), factory: factory.clone() }));
     }
@@ -70,7 +69,7 @@ struct Recorder {
 
 impl SendObserver for Recorder {
     fn on_send(&self, destination: &Destination) {
-        // Each requester has a reply queue of its own, which is no part of the service's structure.
+        // Skip temporary destinations. Each requester has its own reply queue, and those queues say nothing about the service's structure.
         if destination.is_temporary() {
             return;
         }
@@ -91,7 +90,7 @@ impl SendObserver for Recorder {
     }
 }
 
-/// Returns a slot by FNV-1a. Collisions need no defence, because a send probes only a few slots.
+/// Hashes a route to a slot with FNV-1a. The hash does not need to resist collision attacks, because a send probes only a few slots.
 fn hash(sender: Option<ContainerId>, name: &str) -> usize {
     const PRIME: u32 = 0x0100_0193;
     let mut hash = (0x811c_9dc5 ^ sender.map_or(0, ContainerId::number) as u32).wrapping_mul(PRIME);

@@ -1,7 +1,6 @@
 //! Warns once about each destination that this process sends to, and that nobody receives from.
 //!
-//! Only the embedded broker and PostgreSQL can tell whether a destination has a receiver. A queue counts as having one if it
-//! has ever had a consumer, so that a template that polls it, or workers that are scaled to zero, cause no warning.
+//! Only the embedded broker and PostgreSQL can tell whether a destination has a receiver. A queue counts as having a receiver if it has ever had a consumer. This avoids false warnings about a queue that a template polls, or whose workers are scaled to zero.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -20,12 +19,13 @@ use crate::internal::ListenerContainerInternals;
 use crate::listener_container::{ListenerContainer, WeakContainerSet};
 use crate::service::messages::CatalogProvider;
 
-/// The time that a receiver has to appear after the first send.
+/// How long to wait for a receiver to appear after the first send, before logging a warning.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The longest time for which the last check delays a shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of warnings. Names that a program computes, such as a topic for each order, must not fill the log. The
-/// limit applies separately to the names that resemble a listener's destination, so that the other names cannot hide a typo.
+/// The maximum number of warnings. Names that a program computes, such as a topic for each order, must not fill the log.
+///
+/// A name that resembles a listener's destination is probably a typo. Such names have a separate limit, so that the other warnings cannot crowd them out.
 const MAX_WARNINGS: usize = 10;
 
 /// The task that checks the destinations. Dropping this value aborts it.
@@ -43,7 +43,7 @@ impl ReceiverCheck {
         Self { task: AbortOnDropHandle::new(task), stopping }
     }
 
-    /// Checks the remaining destinations at once, so that a command that sends and exits is warned too.
+    /// Checks the remaining destinations at once, so that the warning also appears in a program that exits right after sending.
     pub(crate) async fn stop(self) {
         self.stopping.cancel();
         _ = timeout(STOP_TIMEOUT, self.task).await;
@@ -85,13 +85,13 @@ async fn keep_checking(
 /// Returns whether nobody receives from the destination of `route`. Returns `false` if the broker cannot tell.
 async fn lacks_receiver(route: &Route, listeners: &WeakContainerSet, accepts_clients: bool) -> bool {
     let Route { destination, factory, .. } = route;
-    // Neither case is a mistake: the requester has chosen a reply address, and an operator reads a dead-letter queue.
+    // These destinations need no warning. A reply address was chosen by the requester, and a dead-letter queue is read by an operator.
     if destination.is_reply_address() || destination.name().starts_with("DLQ.") {
         return false;
     }
     for container in listeners.all() {
         let settings = container.settings();
-        // A listener that runs elsewhere gets nothing from a topic before it has subscribed, and cannot reach a private broker.
+        // If this process only sends, its listeners run in other processes. Such a listener does not count as the receiver of a topic, because it gets nothing until it has subscribed. It also does not count if the broker is embedded and accepts no clients.
         let is_private = factory.is_embedded() && !accepts_clients;
         let will_receive = !(settings.is_send_only && (destination.is_topic() || is_private));
         let is_its_own = (will_receive && settings.destination.overlaps(destination))

@@ -20,12 +20,12 @@ type Report = Box<dyn Fn(Progress) + Send + Sync>;
 
 /// An operation on the messages of a [`Selection`](super::Selection), such as a retry or a deletion.
 ///
-/// The action starts when it is awaited, and returns its final [`Progress`]. The console of every instance shows the action, and can stop it. Dropping the future ends the action after its current step, or when the running handlers have returned.
+/// The action starts when it is awaited, and returns its final [`Progress`]. The console of every instance shows the action, and can stop it. If you drop the future, the action ends after its current batch of messages, or when the running handlers have returned.
 ///
 /// Each process runs only one action at a time on a listener's dead letters. If the dead letters are collected in a table or are on PostgreSQL, only one such action runs across all processes.
 ///
 /// # Errors
-/// The action fails with [`ServiceError::Refused`] if the broker does not support the operation. It fails with [`ServiceError::NotFound`] if the selection is a single id that does not exist. After an error, the messages that the action has not processed remain where they were.
+/// The action fails with [`ServiceError::Refused`] if the broker does not support the operation. It fails with [`ServiceError::NotFound`] if you have selected a single message by its id, and that message does not exist. After an error, the messages that the action has not processed remain where they were.
 #[must_use = "an action does nothing until it is awaited"]
 pub struct Action {
     components: Weak<ServiceComponents>,
@@ -92,7 +92,7 @@ impl IntoFuture for Action {
             let run =
                 RunningAction { components: Arc::clone(&components), criteria, operation, logged, stop };
 
-            // The action runs in a task, so that a letter whose handler is running is still removed if the caller goes away.
+            // Run the action in its own task. If the caller drops this future while a handler is running, the task can still remove the dead letter once it has been handled.
             let task = components.tasks.spawn(run.execute(edit, report));
             drop(components);
             task.await.map_err(unavailable)?

@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 use super::error::{Result, ServiceError};
 
 const MAX_SEARCH_BYTES: usize = 1_000;
-/// Each step of a pointer reads the payload again, so the number of steps needs a bound.
+/// The maximum number of segments in a JSON Pointer. The limit is needed because the payload is parsed again for each segment.
 const MAX_POINTER_STEPS: usize = 32;
 
 /// A condition on the content of a message.
@@ -76,7 +76,7 @@ impl Condition {
 }
 
 impl fmt::Display for Condition {
-    /// Writes a clause that can follow "the messages". Long values are cut.
+    /// Writes the condition as a clause that can follow the words "the messages". Long values are truncated.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Search(text) => write!(f, "that contain `{text:.200}`"),
@@ -107,7 +107,7 @@ fn is_found_by(message: &Message, text: &str) -> bool {
 /// A JSON value that is neither an object nor an array.
 #[derive(PartialEq)]
 enum Scalar<'a> {
-    /// A string without its escapes, because senders differ in what they escape.
+    /// A string with its escape sequences decoded, because different senders escape different characters.
     String(String),
     /// A number, a boolean or null, as it is written.
     Literal(&'a str),
@@ -131,8 +131,9 @@ fn is_pointer(text: &str) -> bool {
         && text.matches('/').count() <= MAX_POINTER_STEPS
 }
 
-/// Returns the scalar at `pointer` in the payload. This avoids `serde_json::Value`, which rounds
-/// large numbers, so that two different ids could compare as equal.
+/// Returns the scalar at `pointer` in the payload.
+///
+/// This function avoids `serde_json::Value`, because that type rounds large numbers. After rounding, two different ids could compare as equal.
 fn scalar_at<'a>(message: &'a Message, pointer: &str) -> Option<Scalar<'a>> {
     let mut json: &str = match message.body() {
         Body::Text(Some(payload)) => payload,

@@ -17,15 +17,14 @@ use super::source::{Listing, Query, Source};
 
 const DEFAULT_PAGE_MESSAGES: usize = 100;
 const MAX_PAGE_MESSAGES: usize = 1_000;
-/// How long a listing that has found nothing continues with further sources.
+/// How long a listing keeps trying further sources while it has found no messages.
 const MAX_LISTING_TIME: Duration = Duration::from_secs(3);
 /// The time limit of a count. The console's requests end after 30 s.
 const MAX_COUNTING_TIME: Duration = Duration::from_secs(20);
-/// A count stops when its ids reach this total size. The console sends the ids back in one request, and a request is limited to 16 MiB.
+/// Counting stops when the ids of the counted messages reach this total size. The console sends the ids back in one request, and a request is limited to 16 MiB.
 const MAX_COUNTED_ID_BYTES: usize = 12 << 20;
 const COUNTED_PAGE_MESSAGES: usize = 50_000;
-/// The age up to which the queues' counts are reused. A selection needs only the sources of the queues, so old counts do no
-/// harm.
+/// The maximum age of the cached message counts. A selection reads the queue summaries only to find where the messages are stored, so stale counts do no harm.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
 
 pub(super) type Sources = BTreeMap<String, Arc<dyn Source>>;
@@ -120,7 +119,7 @@ impl Criteria {
         let limit = self.limit.map_or(usize::MAX, |limit| limit.try_into().unwrap_or(usize::MAX));
         let query = Query { is_count: true, ..self.query()? };
 
-        // Each instance takes seconds to answer, so they are asked together.
+        // Each instance takes seconds to answer, so query all sources concurrently.
         let found =
             try_join_all(sources.values().map(|source| find_ids(components, source, query.clone(), limit)))
                 .await?;
@@ -131,7 +130,7 @@ impl Criteria {
         Ok((ids, is_complete))
     }
 
-    /// Returns whether only reading the messages can tell which are selected.
+    /// Returns whether the messages must be read to find out which of them are selected.
     pub(super) fn needs_reading(&self) -> bool {
         !self.conditions.is_empty() || (self.cause.is_some() && self.ids.is_some())
     }

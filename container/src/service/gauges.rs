@@ -23,9 +23,9 @@ const FIRST_DELAY: Duration = Duration::from_secs(3);
 const INTERVAL: Duration = Duration::from_secs(15);
 /// How long the instances reuse one count of the queues.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(10);
-/// How long a scrape waits for new values, before it takes the previous ones.
+/// How long a scrape waits for new values, before it falls back to the previous values.
 const SCRAPE_WAIT: Duration = Duration::from_secs(3);
-/// The pause between two rounds of counting dead letters. It is long because counting them at a broker transfers them.
+/// The pause between two rounds of counting dead letters. It is long because the letters have to be downloaded from the broker to be counted.
 const DEAD_LETTER_INTERVAL: Duration = Duration::from_secs(30);
 /// The pause after counting one listener's dead letters. It keeps the load of an idle instance from growing with the number of
 /// its listeners.
@@ -52,7 +52,7 @@ const DEAD_LETTERS: Metric = ("corriere_dead_letters", "Dead letters of a listen
 #[derive(Clone, Debug)]
 pub(super) struct Gauges {
     components: Weak<ServiceComponents>,
-    /// The values of the latest reading that has ended. The gauges that could not be read are missing.
+    /// The values from the most recently completed reading. The gauges that could not be read are missing.
     latest: Arc<Mutex<Vec<GaugeValue>>>,
     /// The lock that is held during a reading. Its value says whether the previous reading has failed.
     reading: Arc<tokio::sync::Mutex<bool>>,
@@ -91,7 +91,7 @@ pub(super) async fn publish(health: Health) {
     sleep(FIRST_DELAY).await;
     let mut previous = Vec::<GaugeValue>::new();
     loop {
-        // The no-op recorder of `metrics` has a size of zero. Nothing else tells it from an installed recorder.
+        // The no-op recorder of `metrics` has a size of zero. There is no other way to distinguish it from an installed recorder.
         let has_recorder = metrics::with_recorder(|recorder| size_of_val(recorder) > 0);
         if has_recorder && !health.is_scraped() {
             let latest = health.read_gauges().await;
@@ -120,7 +120,7 @@ impl HealthIndicator for Gauges {
 
     fn read_gauges(&self) -> BoxFuture<'_, Vec<GaugeValue>> {
         Box::pin(async {
-            // The reading runs in a task, so that a slow count still ends, and serves the next scrape.
+            // The reading runs in its own task. A count that is too slow for this scrape can then still finish, and the next scrape uses its result.
             _ = timeout(SCRAPE_WAIT, tokio::spawn(self.clone().renew())).await;
             self.latest.lock().clone()
         })
@@ -155,7 +155,7 @@ async fn read_instances(components: &ServiceComponents, values: &mut Vec<GaugeVa
             *holds.entry(hold.reason).or_default() += 1;
         }
         for (reason, count) in holds {
-            // The labels of the queue let an alert tell a deliberate backlog from an outage.
+            // Include the queue's labels, so that an alert can match this hold to the queue's backlog. The alert can then distinguish a deliberate backlog from an outage.
             let labels = vec![
                 ("listener", container.listener().id.to_owned()),
                 ("destination", settings.destination.to_string()),

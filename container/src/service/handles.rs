@@ -20,7 +20,7 @@ use crate::internal::ListenerContainerInternals;
 use crate::internal::SuspendInternals;
 use crate::listener_container::{ContainerState, ListenerContainer};
 
-/// How long a pause waits for the other instances. An instance that has died stays listed for a while.
+/// How long pausing a listener waits for the other instances to confirm. The wait needs a limit, because an instance that has died stays listed for a while.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
@@ -67,7 +67,7 @@ impl Service {
 
     /// Returns the queues and subscriptions that the listeners consume. On PostgreSQL, the list also includes all other queues and subscriptions.
     ///
-    /// The counts are cached, so this method is cheap enough for polling. A count can be a second old. If counting is slow, a count can be 20 times as old as the time that counting takes.
+    /// The counts are cached, so this method is cheap enough for polling. A count can be a second old. If counting is slow, the result is cached for up to 20 times as long as counting took.
     ///
     /// # Errors
     /// Fails if the database does not answer within a minute.
@@ -109,7 +109,7 @@ pub impl Service {
     /// Asks an action to stop, in whichever instance it runs.
     async fn stop_action(&self, id: u64) -> Result<()> {
         let member = &ServiceComponents::of(&self.0)?.member;
-        // This process must be able to stop its own action while the data source is away.
+        // This process must be able to stop its own action while the data source is unavailable.
         if member.ask(&member.id, Command::StopAction { id }).await.map_err(unavailable)? == Some(true) {
             return Ok(());
         }
@@ -249,7 +249,7 @@ impl ListenerHandle {
         member.load_pauses().await.map_err(unavailable)?;
 
         if container.service_pause().is_none() {
-            // The key includes the listener's id only once a second listener shares the destination, so an older pause can be stored under the key without the id. That pause holds back no listener, but would keep `queue_demand` at zero.
+            // Also remove any pause under the listener's former key. A key gains the listener's id when a second listener is added to the same destination, so an older pause may be stored under the key without the id. That stale pause affects no listener, but it would keep `queue_demand` at zero.
             if let Some(former_key) = controls.key.strip_suffix(&format!(" listener={}", self.id))
                 && member.has_pause(former_key, service_of(container.listener()))
             {

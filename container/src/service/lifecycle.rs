@@ -1,4 +1,4 @@
-//! Starts and stops the service's part of an application.
+//! Starts and stops the components behind the `Service` API together with the application.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,7 @@ use crate::observability::HealthIndicator;
 /// How long a stopping instance tries to remove its entries, which otherwise expire.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An application's membership of the service, which begins before its listeners start. Dropping it looks like a crash to the
-/// other instances.
+/// Represents an application as one of the service's instances. The membership begins before the listeners start. If this value is simply dropped, the other instances see that as a crash.
 #[derive(Debug)]
 pub(crate) struct Membership {
     member: Arc<Member>,
@@ -80,7 +79,7 @@ impl Membership {
         }
     }
 
-    /// Begins to publish the summary and to follow the other instances.
+    /// Starts to publish this instance's summary, and to poll for pauses and orders from the other instances.
     fn start(&self, retries: Executor) {
         self.member.retries.get_or_init(|| Box::new(retries));
         if let Some(store) = self.member.store.clone() {
@@ -179,7 +178,7 @@ impl RunningService {
         Service(Arc::downgrade(&self.components))
     }
 
-    /// Waits up to `limit` for the actions to remove what has been handled, and disconnects.
+    /// Waits up to `limit` for the actions to remove the dead letters that have been handled, and disconnects.
     pub(crate) async fn stop(&self, limit: Duration) {
         self.components.stopping.cancel();
         self.components.tasks.close();

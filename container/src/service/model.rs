@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// A message keeps its state when its delay ends. Until a worker takes it, a message that was sent with a delay stays `Scheduled`, and a retry stays `Retrying`. An action on the `Waiting` messages therefore affects neither of them.
 ///
-/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the queue. Even on these brokers, counting a selection leaves them out, and so does an action on the counted messages.
+/// Corriere's broker and ActiveMQ list both kinds of message as `Waiting` once they are in the queue. Even on these brokers, `Selection::count` does not include them in the `Waiting` messages. An action on the counted messages therefore does not affect them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -68,7 +68,7 @@ pub enum Operation {
 }
 
 impl fmt::Display for Operation {
-    /// Writes the name in URLs and in the log, such as `run-now`.
+    /// Writes the name that is used in URLs and in the log, such as `run-now`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
     }
@@ -84,7 +84,7 @@ pub struct Count {
     pub is_complete: bool,
     /// The time since the oldest message was sent, or `None` if there is no message or its age is unknown.
     pub oldest: Option<Duration>,
-    /// The number of messages that are known to wait only for a worker, and not for a delay.
+    /// The number of messages that are known to be due. A due message has no delay left, and is only waiting for a worker.
     pub due: u64,
     /// The longest time for which a due message has waited for a worker, if it is known.
     pub due_for: Option<Duration>,

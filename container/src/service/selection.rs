@@ -17,7 +17,7 @@ use super::model::{Operation, Page, QueuedMessage, State};
 /// A selection of the messages that a listener or a queue has in one [`State`].
 ///
 /// A message is selected if it meets every condition, so the order of the conditions does not
-/// matter. The smallest [limit](Self::limit) applies last. A selection without conditions has all
+/// matter. The [limit](Self::limit) is applied after all conditions. If you set several limits, the smallest is used. A selection without conditions has all
 /// messages in its state.
 ///
 /// PostgreSQL supports every operation. If another broker does not support an operation, the operation fails with [`ServiceError::Refused`], which explains why.
@@ -131,7 +131,7 @@ impl Selection {
 
     /// Keeps only the messages that [`Self::count`] has found.
     ///
-    /// An action then leaves alone any message that has arrived since the count, even if that message has replaced a counted message.
+    /// An action then leaves alone any message that has arrived since the count, even if that message has taken the place of a counted message.
     ///
     /// Dead letters that cannot be listed have no ids to select. In that case, the selection keeps the oldest letters, up to the number that was counted.
     pub fn only(mut self, counted: Matches) -> Self {
@@ -210,7 +210,7 @@ impl Selection {
 
     /// Counts all dead letters of the listener, groups them by cause, and says what can be done with them.
     ///
-    /// In a broker's queue, the count examines up to 50,000 letters. After half a second, it stops as soon as it has examined 20,000 letters or 32 MiB of letters. By default, ActiveMQ shows only 400 letters of a queue. In a data source, the count examines up to 200,000 letters.
+    /// In a broker's queue, the count examines up to 50,000 letters. If counting takes longer than half a second, it stops early, but not before it has examined either 20,000 letters or 32 MiB of letters. By default, ActiveMQ shows only 400 letters of a queue. In a data source, the count examines up to 200,000 letters.
     ///
     /// If the count stops early, [`Causes::is_complete`] is `false`.
     ///
@@ -246,7 +246,7 @@ impl Selection {
     ///
     /// A letter is removed only after the listener has acknowledged it, which normally happens when the handler has succeeded. A crash therefore loses nothing, but a few letters can be handled twice.
     ///
-    /// A letter remains a dead letter, with its new cause, if it runs out of attempts or if its retry delays would add up to more than a minute. Letters that arrive during the action are left for the next retry.
+    /// If a letter runs out of attempts, it remains a dead letter, and records the new error as its cause. The same happens if its retry delays would add up to more than a minute. Letters that arrive during the action are left for the next retry.
     ///
     /// The action fails with [`ServiceError::Refused`] if the listener is paused, or is not running in any instance. It ends with the same error if the listener is paused or stopped during the retry.
     pub fn retry(self) -> Action {

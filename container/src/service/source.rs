@@ -15,9 +15,9 @@ use super::model::{Operation, QueuedMessage};
 pub const MAX_PAGE_BYTES: usize = 32 << 20;
 /// The maximum number of messages that this process examines for one page.
 pub const MAX_EXAMINED_MESSAGES: u64 = 10_000;
-/// The maximum number of messages that are examined for one page of a count, or of a search for ids. A broker can only be browsed from the start, so these queries should need few pages.
+/// The maximum number of messages that are examined for one page of a count, or of a search for ids. The limit is high to keep the number of pages low, because each page has to browse the broker's queue from the start.
 const MAX_SCANNED_MESSAGES: u64 = 100_000;
-/// The default of ActiveMQ's `maxBrowsePageSize`. ActiveMQ silently ends a browser after this many messages.
+/// The default of ActiveMQ's `maxBrowsePageSize`. ActiveMQ silently stops listing a queue after this many messages.
 pub(super) const ACTIVEMQ_BROWSE_LIMIT: u64 = 400;
 
 /// A place that has messages of one queue in one state.
@@ -116,13 +116,15 @@ pub struct ListingBuilder<'a> {
 }
 
 impl<'a> ListingBuilder<'a> {
-    /// Begins a page, which ends early when its messages have `max_bytes`.
+    /// Begins a page, which ends early when the total size of its messages reaches `max_bytes`.
     #[must_use]
     pub fn new(query: &'a Query, max_bytes: usize) -> Self {
         Self { query, listing: Listing::default(), free_bytes: max_bytes, last_position: query.after }
     }
 
-    /// Examines the message at `position`. Returns `false` if the page is complete without it.
+    /// Examines the message at `position`, and returns whether the caller should continue.
+    ///
+    /// Returns `false` if the page was already full, or if all the ids that the query asks for have now been found.
     pub fn examine(&mut self, position: u64, message: QueuedMessage) -> bool {
         if position <= self.query.after {
             return true;

@@ -357,7 +357,7 @@ impl ApplicationBuilder {
         self.launch_boxed(CancellationToken::new()).await
     }
 
-    /// Returns the future of `launch` in a box.
+    /// Calls `launch`, and boxes its future.
     ///
     /// The body of an `async fn` is compiled by each crate that awaits it. With a boxed future, the startup code is compiled once in this crate, instead of in every application and test.
     fn launch_boxed(
@@ -440,7 +440,7 @@ impl ApplicationBuilder {
         monitor.health().add_indicator(launcher.membership.health_indicator());
 
         if let Err(error) = launcher.start_all(&mut listeners).await {
-            // Stop the listeners that did start before their beans are closed.
+            // Some listeners may already have started. Stop them before closing the beans that they use.
             drop(launcher);
             beans.close(close_timeout).await;
             return Err(error);
@@ -689,12 +689,11 @@ fn log_wiring(document: &Document, factories: &[NamedFactory]) {
     }
 }
 
-/// Installs an exception listener on each connection factory, so that rejected asynchronous sends and
-/// acknowledgements reach the application's error handler. Does nothing if there is no error handler.
+/// Installs an exception listener on each connection factory, so that the application's error handler is told when the broker rejects an asynchronous send or acknowledgement. Does nothing if there is no error handler.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
     let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
 
-    // The reference is weak because the handler may own a template, and thereby the factory.
+    // A weak reference avoids a cycle: the handler may own a template, and the template owns the factory.
     let handler = Arc::downgrade(&handler.into_arc());
     for named in factories {
         let handler = handler.clone();

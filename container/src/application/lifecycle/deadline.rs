@@ -30,7 +30,7 @@ impl Deadline {
         self.shutdown_timeout.saturating_sub(self.began.elapsed())
     }
 
-    /// Returns how long the handlers may keep running if their phase begins to stop now.
+    /// Returns how long the handlers of a shutdown `phase` may keep running, assuming that the phase begins to stop now.
     pub(super) fn left_for_phase(self) -> Duration {
         self.left_for_work().max(MIN_STEP_TIME)
     }

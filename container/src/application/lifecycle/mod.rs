@@ -41,7 +41,7 @@ use crate::sends::SendTable;
 use crate::sends::unreceived::ReceiverCheck;
 use crate::service::{RunningService, Service};
 
-/// The shutdown phase of the service that [`Application::run_with`] runs. Listeners with a lower phase keep running until the service has ended.
+/// The shutdown phase of the service, such as an HTTP server, that is passed to [`Application::run_with`]. Listeners with a lower phase keep running until the service has ended.
 const SERVICE_PHASE: i32 = 0;
 
 /// A running application: its listeners, its beans and an optional embedded broker.
@@ -83,8 +83,9 @@ pub struct Application {
     signals: Option<Signals>,
 }
 
-/// A guard that warns if an application is dropped while its listeners run. The application's templates may keep working, so
-/// nothing else would reveal the mistake.
+/// A guard that logs a warning if an application is dropped while its listeners are running.
+///
+/// The listeners then stop, but the application's templates may keep sending. Without the warning, nothing would reveal the mistake.
 #[derive(Debug)]
 struct DropWarning {
     is_due: bool,
@@ -323,7 +324,7 @@ impl Application {
 
     /// Begins the shutdown and returns its deadline.
     ///
-    /// The components that need not wait for another component stop accepting new work immediately.
+    /// Each component stops accepting new work immediately, unless it must wait for another component to stop first.
     fn begin_stop(&mut self, service_ended: &CancellationToken) -> Deadline {
         self.drop_warning.is_due = false;
         self.monitor.set_stopping();
@@ -354,7 +355,7 @@ impl Application {
         }
     }
 
-    /// Returns the future of `finish_stop` in a box, so that the shutdown code is compiled once instead of in every crate that awaits it.
+    /// Calls `finish_stop` and boxes its future, so that the shutdown code is compiled once instead of in every crate that awaits it.
     fn finish_stop_boxed(
         self,
         deadline: Deadline,

@@ -235,7 +235,7 @@ impl Launcher {
 
 /// Waits briefly for a listener to subscribe to its remote broker.
 ///
-/// This function waits only if the listener could otherwise miss messages, or if its stored retries depend on the kind of broker. The wait is short, because the broker could be down for a long time.
+/// This function waits only if the listener could otherwise miss messages, or if the kind of broker determines whether the listener can store its retries. The wait is short, because the broker could be down for a long time.
 async fn wait_for_remote_subscription(container: &ListenerContainer) -> Result<(), Error> {
     let listener = container.listener();
     let settings = container.settings();

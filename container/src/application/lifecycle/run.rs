@@ -109,7 +109,7 @@ impl Application {
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
         let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
-        // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
+        // A script should wait for this log line before it sends a signal. Until the signal handlers are installed, a signal kills the process.
         tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
 
         let mut failure = pin!(maybe_done(self.extensions.failure()));

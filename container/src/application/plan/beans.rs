@@ -397,8 +397,7 @@ impl BeanPlan {
 
 /// Looks up a bean type by name.
 ///
-/// If the name is unknown or ambiguous, adds an error to `problems`. The `Err` value then holds the Rust
-/// types that the most similarly named bean type provides, so that dependency checks can continue.
+/// If the name is unknown or ambiguous, adds an error to `problems`. The dependency checks should still run, so the function guesses that the most similar name was meant. The `Err` value lists the Rust types that the guessed bean could be injected as.
 fn bean_type(
     named: &Setting<String>,
     kind: &'static str,

@@ -39,7 +39,7 @@ impl Planner<'_> {
             self.problems.push(ConfigError::invalid(location.clone(), reason));
         }
 
-        // A container can serve several kinds of listener, so a topic listener without a subscription name does not inherit these two options. Such a listener has no consumer group, and it would go back to an inherited start position on every new connection.
+        // A topic listener without a subscription name does not inherit `consumer_group` or `start_position` from its container, where they may be meant for other listeners. Such a listener has no consumer group to remember its position. With an inherited start position, it would go back to that position on every new connection.
         let is_private = settings.destination.is_topic() && settings.subscription.name().is_none();
         let applies = |key: &str| !is_private || table.explicit.get(key).is_some();
         let group = if applies("consumer_group") { options.consumer_group.as_ref() } else { None };
@@ -133,7 +133,7 @@ impl Planner<'_> {
             checked = checked.and_then(|()| provider.check_destination(&queue, None));
         }
 
-        // On Kafka and NATS, a topic and a queue with the same name are one log.
+        // On Kafka and NATS, a topic and a queue with the same name are stored in the same log.
         let as_topic = Destination::topic(queue.name()).ok()?;
         let reason = match checked {
             Err(error) => error.to_string(),

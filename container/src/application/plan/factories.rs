@@ -176,7 +176,7 @@ pub(crate) fn factories(
         }
     }
 
-    // Bind the factories to the current runtime, with two exceptions. A configuration check may run without a runtime. A fault test shuts the runtime down to simulate a crash, and the test's templates must keep working afterwards.
+    // Bind the factories to the current runtime, with two exceptions. A configuration check may run without a runtime. A test may shut the runtime down to simulate a crash, and the test's templates must keep working afterwards.
     if inputs.stand_in.is_none()
         && let Ok(runtime) = tokio::runtime::Handle::try_current()
     {

@@ -20,7 +20,7 @@ impl Planner<'_> {
     ) -> Vec<Dependency> {
         let options = &settings.options;
 
-        // A container can serve several kinds of listener, so these two checks skip inherited options.
+        // Listeners of different kinds can share a `[listener_containers.NAME]` table. The next two checks therefore ignore inherited options, which may be meant for another listener.
         if !listener.batch
             && let Some(location) = table.explicit.get("batch")
         {

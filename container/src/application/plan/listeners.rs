@@ -179,12 +179,12 @@ impl Planner<'_> {
         table: &ListenerConfig,
     ) -> Option<(String, bool)> {
         let PlannedListener { listener, settings, connection_factory, .. } = planned;
-        // A message can be rejected to a dead-letter exchange only while it is unacknowledged, which rules out storing it.
+        // Storing a retry acknowledges the message. A listener that uses a dead-letter exchange cannot store retries, because only an unacknowledged message can be rejected to that exchange.
         if listener.saga.is_some() || !settings.outlives_connection() || settings.uses_dead_letter_exchange()
         {
             return None;
         }
-        // Any instance may run a stored retry, even a standby, which would break the exclusive consumer's guarantee.
+        // An exclusive consumer must be the only consumer that handles the queue's messages. A stored retry would break that guarantee, because any instance may run it, even an instance on standby.
         if settings.destination.consumer_exclusive() {
             return None;
         }
@@ -195,7 +195,7 @@ impl Planner<'_> {
             if source.connection_factory.as_ref().is_some_and(|named| named.value != *connection_factory) {
                 continue;
             }
-            // The test kit may have replaced the database with SQLite.
+            // The test kit may have replaced the database with SQLite, so assume that the real database could store retries.
             let may_store_in_production = self.inputs.url.is_some() && source.store_retries != Some(false);
             let has_table = needs_retry_store(&settings.factory);
             if may_store_in_production || (has_table && stores_retries(source)) {
@@ -208,7 +208,7 @@ impl Planner<'_> {
         if storing.contains(&PRIMARY_DATA_SOURCE) {
             return Some((PRIMARY_DATA_SOURCE.to_owned(), true));
         }
-        // A test does not know which of its data sources store retries in production.
+        // Skip this check under the test kit, which cannot tell which data sources store retries in production.
         if storing.len() > 1 && self.inputs.url.is_none() {
             let reason = format!(
                 "listener `{}` could store its retries in `{}`; set `store_retries = false` on all \
@@ -231,8 +231,7 @@ impl Planner<'_> {
 
         let policy = planned.settings.redelivery_policy();
         let is_stored = planned.settings.stores_retries && !policy.blocks_consumer(CauseKind::Failure, false);
-        // The provider's limits on redelivery do not apply to stored retries, or to a saga, whose failed messages wait in its
-        // database.
+        // The provider's limits on redelivery do not apply if failed messages wait in a database. That is the case for stored retries and for sagas.
         if !is_stored
             && planned.listener.saga.is_none()
             && let Err(reason) = provider.check_redelivery(&policy.for_message(false))
@@ -335,7 +334,7 @@ impl Planner<'_> {
         settings.send_chain = self.send_chain();
         settings.clock = self.inputs.clock.clone();
         settings.acknowledge = config.acknowledge;
-        // The destination's `consumer.prefetchSize` option overrides the container, but not the listener.
+        // The listener's own `prefetch` has the highest precedence. Next comes the destination's `consumer.prefetchSize` option, and then the container's `prefetch`.
         if settings.prefetch.is_none() || table.explicit.get("prefetch").is_some() {
             settings.prefetch = config.prefetch;
         }

@@ -54,7 +54,7 @@ pub(super) struct Plan {
     pub(super) beans: WiredBeans,
     pub(super) listeners: Vec<PlannedListener>,
     pub(super) notices: Vec<ConfigNotice>,
-    /// The configured beans that are left out, because the process only sends.
+    /// The configured beans that are not created, because `application.send_only` is set.
     pub(super) omitted_beans: Vec<ConfiguredBean>,
 }
 
@@ -165,7 +165,7 @@ impl Planner<'_> {
 
         for (name, table) in self.configuration.beans.iter() {
             let fakes = self.inputs.beans.iter().filter(|provided| provided.replaces(name, table));
-            // A fake with the bean's name takes precedence over a fake that only has its type.
+            // A fake that matches the bean by name takes precedence over a fake that matches only by type.
             match fakes.min_by_key(|fake| fake.is_named_after_type) {
                 Some(fake) => self.beans.add_provided(&ProvidedBean { name: name.into(), ..fake.clone() }),
                 None => self.beans.add_bean(name, table, self.problems),
@@ -213,7 +213,7 @@ impl Planner<'_> {
 
     /// Checks that one data source is named `primary` if there are several.
     ///
-    /// Pauses are stored in a data source. Without an explicit choice, adding a data source could therefore resume every paused listener.
+    /// Pauses are stored in a data source. Without an explicit choice, a newly added data source could take over that role. The stored pauses would no longer be found, and every paused listener would resume.
     fn check_primary_data_source(&mut self) {
         let sources = &self.configuration.data_sources;
         if let Some(second) = sources.values().nth(1)

@@ -80,7 +80,7 @@ impl ConfigNotice {
 /// The methods of [`ConfigNotice`] that only Corriere's own crates call.
 #[ext(ConfigNoticeInternals)]
 pub impl ConfigNotice {
-    /// Creates the notice that a listener with an `Inbox` misses the messages of its topic while it is down.
+    /// Creates the notice that a listener with an `Inbox` misses the messages that are sent to its topic while the listener is down.
     fn inbox_without_durable_subscription(listener: &'static str) -> Self {
         Self::InboxWithoutDurableSubscription { listener }
     }

@@ -46,7 +46,7 @@ impl Planner<'_> {
         }
 
         let shared = shared.as_ref().filter(|shared| shared.value);
-        // The listener id is not a safe default, because unrelated applications can have the same listener ids.
+        // A shared subscription needs an explicit name. The listener id is not a safe default, because unrelated applications with the same listener id would then share their messages.
         if let Some(shared) = shared
             && subscription.is_none()
         {

@@ -214,7 +214,7 @@ fn documented_defaults_match_actual_defaults() {
             assert!(plan_of(&changed, on_order()).is_err(), "the embedded broker accepts only the default");
             continue;
         }
-        // These plans have no data source, so the effect of a shared limit is its refusal.
+        // A shared limit needs a data source, and these plans have none. Changing this key therefore shows up as an error.
         if key.schema.name == "shared"
             && let Err(error) = plan_of(&changed, on_order())
         {

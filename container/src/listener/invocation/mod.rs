@@ -29,7 +29,7 @@ pub struct Invocation {
     participants: Vec<Box<dyn Participant>>,
     /// The reason why the call succeeded without running the application's handler, if the handler was skipped.
     pub(crate) bypass: Option<Bypass>,
-    /// The number of this attempt, if a participant counts the attempts instead of the broker.
+    /// The number of this attempt according to a participant, such as a saga. `None` if the broker counts the attempts.
     pub(crate) attempt: Option<u32>,
     /// Whether the handler itself has returned `Ok`. Middleware can succeed without calling it.
     pub(crate) has_handler_succeeded: bool,
@@ -116,7 +116,7 @@ impl Invocation {
         self.listener
     }
 
-    /// Returns the delivery, which can be used to settle the message, for example by acknowledging it.
+    /// Returns the delivery. Use it to tell the broker the message's outcome, for example by acknowledging the message.
     #[must_use]
     pub fn delivery(&self) -> &Delivery {
         &self.delivery

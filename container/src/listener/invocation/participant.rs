@@ -53,7 +53,7 @@ pub trait Participant: Any + Debug + Send + Sync {
 pub struct FailedDelivery<'a> {
     /// What caused the failure, such as the application or an unavailable resource.
     pub kind: CauseKind,
-    /// What the broker would do with the message.
+    /// What happens to the message if the participant leaves it with the broker.
     pub disposition: Disposition,
     /// The error with its causes.
     pub text: &'a str,

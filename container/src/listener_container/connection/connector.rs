@@ -34,7 +34,7 @@ pub(crate) struct Connector {
     has_subscribed: AtomicBool,
     /// The number of failures since a worker last subscribed.
     failure_count: AtomicU32,
-    /// Cancelled by the first failure that is not an outage.
+    /// A token that is cancelled when the broker first refuses the listener. An outage does not count as a refusal.
     refused: CancellationToken,
 }
 
@@ -192,7 +192,7 @@ impl Connector {
 
     fn report(&self, attempt: u32, error: &JmsError) {
         self.set_failure(Some(error.to_string()));
-        // A quota counts as a refusal, because it can last while the broker serves everybody else.
+        // Treat an exceeded quota as a refusal rather than an outage. The quota can keep this listener out while the broker serves all other clients normally.
         if error.is_full() || !error.is_back_pressure() {
             self.refused.cancel();
         }

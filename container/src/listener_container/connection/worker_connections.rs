@@ -19,8 +19,7 @@ use crate::listener_container::ContainerSettings;
 /// The maximum number of connections of one listener. Each connection costs ActiveMQ a thread, and ActiveMQ accepts 1,000
 /// connections by default.
 const MAX_CONNECTIONS: usize = 8;
-/// The time limit for opening an additional connection. Without it, a `failover:` URL would wait for ever for a broker that
-/// accepts no further connection.
+/// The time limit for opening an additional connection. If the broker accepts no more connections, a `failover:` URL would otherwise keep trying forever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A listener's connections besides its main one. Each connection is opened by the first worker that uses it.
@@ -40,7 +39,7 @@ struct ConnectionSlot {
 impl WorkerConnections {
     pub(crate) fn new(settings: &ContainerSettings) -> Self {
         let ContainerSettings { destination, factory, .. } = settings;
-        // A client id belongs to one connection, and a `failover:` URL can lead each connection to another broker.
+        // Some listeners must stay on one connection. Only one connection can use a given client id. Also, with a `failover:` URL, each connection could reach a different broker.
         let can_spread = settings.acknowledge == AckMode::Transacted
             && factory.client_id().is_none()
             && !destination.is_topic()
@@ -67,7 +66,7 @@ impl WorkerConnections {
         let mut current = slot.connection.lock().await;
         match current.as_deref() {
             Some(connection) if connection.is_open() => return connection.clone(),
-            // The main connection may still be open, so only this delay keeps the worker from reconnecting in a tight loop.
+            // Wait before reopening the connection. The main connection may still be open, in which case no other backoff keeps the worker from reconnecting in a tight loop.
             Some(_) => sleep(self.recovery_interval).await,
             None => {}
         }

@@ -25,7 +25,7 @@ use crate::middleware::Pause;
 
 /// How long a send must be unanswered before the status reports back pressure.
 ///
-/// The delay is the only symptom, because a broker's flow control does not notify the client.
+/// A broker does not notify the client when it applies flow control, so a late answer is the only symptom.
 const BLOCKED_SEND_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a healthy listener may wait for the broker to answer a request.
 ///
@@ -129,7 +129,7 @@ fn holds(shared: &Shared, status: &ContainerStatus, windows: &[Arc<Window>]) -> 
         );
     }
 
-    // Unlike `status.stalled`, this count omits the replaced workers.
+    // Unlike `status.stalled`, this count omits the workers that have been replaced and are only finishing their last handler call.
     let stalled = windows.iter().filter(|window| is_stalled(window, shared)).count();
     if stalled >= shared.workers.pool().concurrency().upper() {
         holds.push(
@@ -200,7 +200,7 @@ fn hold_of_retry(retry: &AwaitedRetry, shared: &Shared) -> Hold {
     }
 }
 
-/// Adds to `problem` the group whose waiting retry has failed most often, if there is one.
+/// Extends the text `problem` with the message group whose waiting retry has failed most often, if any.
 fn with_failing_group(problem: &str, shared: &Shared) -> String {
     let retries = shared.statistics.recorder.retries().into_iter();
     match retries.filter_map(|retry| Some((retry.attempt, retry.group?))).max() {

@@ -12,7 +12,7 @@ use crate::hold::{Hold, HoldReason};
 use crate::listener_container::state::Shared;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time after which the same kind of hold is logged again. A listener can be at its limit all day.
+/// The minimum interval between two log lines about the same kind of hold. A listener that runs at its limit all day must not flood the log.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Logs stalled handlers and holds until the container stops. This task checks at intervals, so that a message needs no timer
@@ -54,7 +54,7 @@ fn log_new_stalls(shared: &Shared, previous_check: Instant, now: Instant) {
     }
 }
 
-/// Returns whether the event that began `hold` has been logged.
+/// Returns whether other code has already logged the event that caused `hold`.
 fn has_own_line(hold: &Hold) -> bool {
     match hold.reason {
         HoldReason::Paused | HoldReason::Disconnected | HoldReason::CircuitBreaker | HoldReason::Stalled => {

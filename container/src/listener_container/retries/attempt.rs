@@ -42,7 +42,7 @@ impl NextAttempt {
 }
 
 impl FailedAttempt {
-    /// Predicts what the provider, or the participant that has `custody`, does when `delivery` is released with `ack`.
+    /// Predicts what happens to `delivery` when it is released with `ack`. `custody` says whether the provider or a participant makes that decision.
     pub(crate) fn new(
         settings: &ContainerSettings,
         delivery: &Delivery,

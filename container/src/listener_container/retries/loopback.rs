@@ -41,7 +41,7 @@ pub(crate) struct Loopback {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The attempts whose consumers are being opened, by the name of the queue that each consumer will subscribe to.
+    /// The attempts for which a consumer is being opened, keyed by the queue that the consumer will subscribe to.
     expected: HashMap<Destination, Vec<Attempt>>,
     subscriptions: HashMap<SubscriptionId, Local>,
 }
@@ -66,7 +66,7 @@ impl Loopback {
     pub(crate) async fn connect(factory: &ConnectionFactory) -> Result<Self, JmsError> {
         let state = Arc::<Mutex<State>>::default();
         let provider = LoopbackProvider { broker: factory.provider()?, state: Arc::clone(&state) };
-        // The listener's own connection has the client id.
+        // Omit the client id, because the listener's main connection is already using it.
         let connection = factory.clone().without_client_id().create_connection_to(&provider).await?;
         connection.start()?;
         Ok(Self { connection, state })

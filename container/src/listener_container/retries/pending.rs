@@ -29,12 +29,12 @@ pub(crate) struct PendingRetry {
 struct State {
     /// The stored retries that are due. Stored retries have no groups.
     stored: VecDeque<PendingRetry>,
-    /// The loopback connection for dead letters, or `None` unless dead letters are being retried.
+    /// The loopback connection for dead letters, which exists only while dead letters are being retried.
     loopback: Option<Loopback>,
     waiting: VecDeque<Attempt>,
     /// The ids of the workers that know that dead letters are being retried.
     aware: HashSet<u64>,
-    /// The groups that have a message in a handler.
+    /// The message groups for which a handler is running.
     entered: HashSet<String>,
 }
 
@@ -54,7 +54,7 @@ impl PendingRetries {
         self.state.lock().waiting.push_back(attempt);
     }
 
-    /// Drops the attempts of dead letters that no worker has taken.
+    /// Drops the retried dead letters that are still waiting for a worker.
     pub(crate) fn withdraw(&self) {
         self.state.lock().waiting.clear();
     }
@@ -114,7 +114,7 @@ impl PendingRetries {
         ))
     }
 
-    /// Waits until no handler has a message of the groups of `deliveries`, and then enters these groups. Cancel safe.
+    /// Waits until no handler is running for any message group of `deliveries`, and then enters (locks) these groups. Cancel safe.
     pub(crate) async fn enter(&self, deliveries: &[Delivery]) -> Entered<'_> {
         let groups: Vec<_> = deliveries.iter().filter_map(|it| it.group_id()).map(str::to_owned).collect();
 

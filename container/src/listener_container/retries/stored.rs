@@ -26,7 +26,7 @@ use crate::listener_container::ContainerSettings;
 use crate::stored_retries::{RetryState, RetryStore, Wait};
 
 /// The longest total time for which a message waits in the process instead of being stored. ActiveMQ's six quick retries fit
-/// into this time, but no delay of the `patient` policy does.
+/// into this time, whereas every delay of the `patient` policy is longer.
 const MAX_LOCAL_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of messages in one insert, which keeps the statement below every database's limit on parameters.
 const MAX_INSERTED_MESSAGES: usize = 1_000;
@@ -35,7 +35,7 @@ const MAX_INSERTED_MESSAGES: usize = 1_000;
 /// Both collections need a limit, because a message's entry is not removed when the message succeeds.
 const MAX_REMEMBERED_IDS: usize = 10_000;
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the workers store no retries after a request has failed, so that a failing database does not slow them down.
+/// How long the workers stop storing retries after a request to the database has failed. The pause keeps a failing database from slowing the workers down.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(15);
 
 /// A listener's access to its stored retries.
@@ -46,13 +46,14 @@ pub(crate) struct StoredRetries {
     pub(crate) policy: RedeliveryPolicy,
     /// Whether the data source accepts new retries.
     is_enabled: bool,
-    /// The conflict that keeps the listener's retries in the process, unless the broker turns out to store them itself.
+    /// The reason why the listener's retries cannot go to the data source, if any. The retries then wait in this process, unless the broker turns out to store them itself.
     conflict: Option<StoredRetryConflict>,
     is_job: bool,
     has_warned: AtomicBool,
     clock: Clock,
-    /// The ids of the messages that have failed once and wait in the process. The delivery count cannot tell them from messages
-    /// that are flagged as redelivered without having failed.
+    /// The ids of the messages that have failed once and wait in the process.
+    ///
+    /// A delivery count of 2 does not identify these messages, because a message can also be redelivered without having failed.
     failed_once: Mutex<HashSet<String>>,
     /// The total time for which each message in the process has been postponed, by message id. The delivery count does not include postponements.
     postponed_for: Mutex<HashMap<String, Duration>>,
@@ -65,8 +66,7 @@ pub(crate) struct StoredRetries {
 /// A guarantee that a listener would lose if its retries waited in a data source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoredRetryConflict {
-    /// The broker commits the listener's sends atomically with the acknowledgement, but could not commit them atomically with
-    /// the deletion of a row.
+    /// The broker commits the listener's sends atomically with the acknowledgement. A stored retry is finished by deleting its row instead, and that deletion cannot be part of the broker's transaction.
     AtomicCommit,
     /// Only the broker knows the dead-letter queue, and the broker can dead-letter only the messages that it still has.
     UnknownDeadLetterQueue,
@@ -111,7 +111,7 @@ impl StoredRetries {
     pub(crate) fn of(settings: &ContainerSettings, beans: &Beans) -> Option<Self> {
         let table = beans.named::<dyn RetryStore>(settings.retry_data_source.as_ref()?).ok()?.into_arc();
 
-        // The owner name omits the listener's id, so that renaming the listener's function strands no retries.
+        // The owner name omits the listener's id, so that renaming the listener's function does not leave its stored retries without an owner.
         let mut owner = vec![settings.destination.to_string()];
         owner.extend(settings.subscriber().properties().map(|(_, value)| value.to_owned()));
         owner.extend(settings.selector.as_ref().map(ToString::to_string));
@@ -132,13 +132,14 @@ impl StoredRetries {
         })
     }
 
-    /// Returns the conflict that prevents stored retries, if the listener has asked for longer delays than the default and
-    /// expects its retries to be stored.
+    /// Returns the conflict that prevents stored retries, but only if that conflict matters.
+    ///
+    /// It matters if the listener's total retry delay is longer than the default, and the retries would otherwise be stored.
     pub(crate) fn conflict_with_long_delays(&self) -> Option<StoredRetryConflict> {
         let default = total_delay(&RedeliveryPolicy::default().with_default_backoff());
         let is_long = total_delay(&self.policy.for_message(false)) > default;
         let would_store = self.is_enabled && !self.policy.blocks_consumer(CauseKind::Failure, false);
-        // Jobs are exempt. A job has only inherited its policy, and its next occurrence makes up for a retry that ends early.
+        // Jobs are exempt. A job merely inherits its redelivery policy, and if a retry ends early, the job's next occurrence does the work.
         if is_long && would_store && !self.is_job { self.conflict } else { None }
     }
 
@@ -196,7 +197,7 @@ impl StoredRetries {
         let id = delivery.headers().jms_message_id();
         let mut failed_once = self.failed_once.lock();
         let failures = match delivery.delivery_count() {
-            // If the first failure is not remembered, the message gets one attempt more instead of one fewer.
+            // A second delivery does not prove that the message has failed, so count a failure only if `failed_once` has recorded it. When in doubt, the message gets one attempt too many rather than one too few.
             2 => u32::from(id.as_ref().is_some_and(|id| failed_once.remove(id))),
             count => count.saturating_sub(1),
         };
@@ -244,8 +245,7 @@ impl StoredRetries {
 
         let capabilities = delivery.session().connection().capabilities();
         let is_grouped = delivery.group_id().is_some() && capabilities.has(Capability::MessageGroups);
-        // The provider may have found that the queue has a single active consumer. Its retries are not stored, because a
-        // standby would run them too.
+        // The provider may have found that the queue has a single active consumer. The retries of such a queue are not stored, because an instance on standby would run them too.
         let is_exclusive =
             delivery.headers().destination.as_ref().is_some_and(Destination::consumer_exclusive);
         let holds_back = is_grouped || is_exclusive || self.policy.blocks_consumer(cause, false);
@@ -297,7 +297,7 @@ impl StoredRetries {
         delay: Option<Duration>,
         cause: &Cause,
     ) -> Result<Wait, u32> {
-        // A row does not record whether the message has had its one free conversion failure, so every such failure counts.
+        // A message's first conversion failure normally uses up no attempt. A row does not record whether that failure has already happened, so every conversion failure counts here.
         let mut attempts = Attempts::resume(failures, true, false);
         let seed = RandomState::new().hash_one(failures);
         let outcome = attempts.record_failure(cause.kind, delay, &self.policy.for_message(false), seed);

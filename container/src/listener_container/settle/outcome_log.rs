@@ -22,8 +22,7 @@ fn may_be_enabled() -> bool {
     LevelFilter::current() >= LevelFilter::DEBUG
 }
 
-/// Notes what the call that has just returned did with its messages. After the settlement, a
-/// skipped message would look like a handled one.
+/// Records what the handler call that has just returned did with its messages. This must happen before settlement, after which a skipped message looks the same as a handled message.
 #[inline]
 pub(crate) fn note_call(window: &Window, invocation: &Invocation) {
     if may_be_enabled()
@@ -129,7 +128,7 @@ fn outcome_of_failure(job: &Job, outcome: DeliveryOutcome) -> &'static str {
 
 fn write(listener: &str, job: &Job, delivery: &Delivery, outcome: &str) {
     let notes = job.notes.as_ref();
-    // The sender chooses the ids. Subscribers quote and escape a string, but not a `%` field.
+    // Log the ids as strings, because they come from the sender and cannot be trusted. A `tracing` subscriber quotes and escapes a string, but not a field that is logged with `%`.
     tracing::debug!(
         target: TARGET,
         listener,

@@ -1,4 +1,4 @@
-//! Turns a handler's return value into an output.
+//! Turns a handler's return value into a reply that is ready to send.
 
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
@@ -104,7 +104,7 @@ fn is_addressable(session: &Session, reply_to: &Destination) -> bool {
     !provider.is_ok_and(|provider| provider.check_destination(reply_to, None).is_err())
 }
 
-/// Gives `output` the group of `input`, so that the next stage keeps their order too.
+/// Copies the message group of `input` to `output`, so that the listener that receives the outputs also handles them in order.
 fn inherit_group(session: &Session, input: &Message, output: &mut Message) {
     let Some(group) = input.properties().get(GROUP_ID) else { return };
     let has_own = output.properties().get(GROUP_ID).is_some();

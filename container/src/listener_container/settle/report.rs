@@ -216,7 +216,7 @@ fn log_failure(shared: &Shared, job: &Job, outcome: DeliveryOutcome, error: &str
 
 /// Returns whether each consumer redelivers its own failed messages, as on ActiveMQ.
 ///
-/// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps delays and queue positions itself, and the provider kit keeps them for all workers together.
+/// Closing such a consumer ends the delays of its failed messages. It also puts the consumer's messages behind any messages that were returned earlier. In contrast, the Corriere broker keeps delays and queue positions itself, and a provider that is built on the provider kit keeps them in one place for all workers.
 pub(crate) fn redelivers_in_consumer(shared: &Shared, session: &Session) -> bool {
     !session.connection().capabilities().has(Capability::BrokerRedelivery)
         && shared.settings.factory.profile().retry_delays == RetryDelays::HeldByConsumer

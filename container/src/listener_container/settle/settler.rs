@@ -136,7 +136,7 @@ impl<'a> Settler<'a> {
             return;
         }
 
-        // Exclude this wait from the measurement for adaptive prefetch. Otherwise a slow broker would shrink the prefetch window, which is what hides the broker's latency.
+        // Exclude this wait from the measurement for adaptive prefetch. Otherwise a slow broker would shrink the prefetch window, although a large window is needed to hide that broker's latency.
         self.session().stop_measuring();
         self.window.wait_until(is_ready).await;
     }

@@ -12,7 +12,7 @@ use corriere_core::internal::DeliveryInternals;
 #[derive(Debug, Default)]
 pub(crate) struct HandlerAcks {
     has_acknowledged: AtomicBool,
-    /// The id of the first message that a call has left to the container.
+    /// The id of the first message that a successful handler call did not acknowledge itself.
     first_omitted: OnceLock<Option<String>>,
     has_warned: AtomicBool,
 }

@@ -77,17 +77,17 @@ impl Lifecycle {
         *self.pause.lock() = pause;
     }
 
-    /// Returns the signal that tells the handlers of the current run to stop.
+    /// Returns the signal that tells the handlers to stop. Each restart of the container creates a new signal.
     pub(crate) fn shutdown(&self) -> Shutdown {
         self.shutdown.lock().clone()
     }
 
-    /// Returns a receiver for the report of the current run, or of the last one.
+    /// Returns a receiver for the container's next stop report, or for its latest report if the container has already stopped.
     pub(crate) fn stop_report(&self) -> watch::Receiver<Option<StopReport>> {
         self.report.lock().subscribe()
     }
 
-    /// Starts the container, unless it has not stopped yet or is closed. Returns whether the container was started.
+    /// Starts the container if it is stopped and has not been closed permanently. Returns whether the container was started.
     pub(crate) fn start(&self) -> bool {
         self.state.send_if_modified(|state| {
             let can_start = *state == ContainerState::Stopped && !self.is_closed();

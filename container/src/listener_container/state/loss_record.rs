@@ -1,4 +1,6 @@
 //! Remembers the messages that the broker has taken back from a listener while their handlers were running.
+//!
+//! Such an event is called a *loss*, although the broker still has the message. After a loss, the handler gets a short *grace period* in which to stop by itself.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a loss is remembered, in addition to twice the handler's running time.
+/// A loss is remembered for this long, plus twice the time for which the handler had been running.
 ///
 /// A record must expire, because another process may finish the message.
 const RETENTION: Duration = Duration::from_secs(60);
@@ -54,7 +56,7 @@ impl LossRecord {
         }
     }
 
-    /// Describes a message that keeps getting lost, if there is one.
+    /// Describes a message that the broker keeps taking back, if there is such a message.
     pub(crate) fn problem(&self) -> Option<String> {
         let messages = self.messages.lock();
         let now = Instant::now();

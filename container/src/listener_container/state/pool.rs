@@ -42,7 +42,7 @@ struct Entry {
     occupancy: Occupancy,
     /// The time at which the worker asked the broker for a consumer, or `None` once the broker has answered.
     subscribing_since: Option<Instant>,
-    /// Whether the worker only finishes the handler of a lost message. Such a worker does not count towards the concurrency.
+    /// Whether the worker has been replaced, and is only finishing the handler of a message that the broker has taken back. Such a worker does not count towards the concurrency.
     is_replaced: bool,
     /// The unsettled messages of the worker's session, if it has one.
     window: Option<Arc<Window>>,
@@ -71,7 +71,7 @@ pub(crate) struct Summary {
     /// The available workers that are [held](Occupancy::Held).
     held: usize,
     pub(crate) subscribed: usize,
-    /// The workers that are subscribed, or need no consumer until their handler or their hold ends.
+    /// The workers that are ready. A ready worker has subscribed, or needs no consumer for now because it is running a handler or is held back.
     pub(crate) ready: usize,
 }
 
@@ -111,7 +111,7 @@ impl Pool {
         self.summary
     }
 
-    /// Returns whether a worker is idle or held, or another one could be started.
+    /// Returns whether a worker is idle or held, or another worker could be started.
     pub(crate) fn has_spare_capacity(&self) -> bool {
         self.summary.idle + self.summary.held > 0 || self.size() < self.concurrency.upper()
     }
@@ -174,7 +174,7 @@ impl Pool {
 
     /// Returns whether another worker may be replaced.
     ///
-    /// A flapping connection would pile up replaced workers. This method therefore returns `false` once the replaced workers could double the concurrency.
+    /// A flapping connection would pile up replaced workers. This method therefore returns `false` once there are as many replaced workers as the maximum concurrency.
     pub(crate) fn may_replace(&self) -> bool {
         self.summary.replaced < self.concurrency.upper()
     }
@@ -231,7 +231,7 @@ impl Pool {
         self.workers.get(&id).is_some_and(|worker| worker.awaits_redelivery)
     }
 
-    /// Records a redelivery delay that lasts only as long as the worker's consumer.
+    /// Records a redelivery delay that would end early if the worker's consumer were closed.
     pub(crate) fn start_local_delay(&mut self, id: u64, delay: Duration) {
         if let Some(worker) = self.workers.get_mut(&id)
             && worker.local_delay.is_none_or(|(start, length)| length.saturating_sub(start.elapsed()) < delay)

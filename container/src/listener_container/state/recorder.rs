@@ -66,7 +66,7 @@ pub struct Measurement {
     pub handled: u64,
     /// The number of attempts that have failed since the start.
     pub failed: u64,
-    /// The end time and the duration of evenly spaced calls that have succeeded, oldest first.
+    /// The end time and the duration of each sampled call, oldest first. The samples are spread evenly over the successful calls.
     latencies: Vec<(Instant, Duration)>,
     /// The end and the duration of the latest sampled call.
     pub last_success: Option<(Timestamp, Duration)>,
@@ -74,7 +74,7 @@ pub struct Measurement {
 
 impl Measurement {
     /// Returns the median and the 99th percentile of the time to handle and settle a message. The percentiles describe the
-    /// latest 512 samples, or only those of them that were taken after `since`.
+    /// latest 512 samples. If `since` is given, samples from before that time are left out.
     #[must_use]
     pub fn percentiles(&self, since: Option<Instant>) -> Option<[Duration; 2]> {
         let recent = self.latencies.iter().filter(|(ended_at, _)| Some(*ended_at) >= since);
@@ -121,7 +121,7 @@ impl Recorder {
         Self { next_sample: AtomicU64::new(u64::MAX), samples, failures, clock }
     }
 
-    /// Records a successful call for `deliveries`, after `handled` earlier messages.
+    /// Records a successful call for `deliveries`. `handled` is the number of messages that were handled before this call.
     #[inline]
     pub(crate) fn on_handled(&self, deliveries: &[Delivery], started_at: Instant, handled: u64) {
         if handled >= self.next_sample.load(Ordering::Relaxed) {
@@ -156,7 +156,7 @@ impl Recorder {
         }
     }
 
-    /// Returns the samples, and adapts the distance between the next samples to the recent message rate.
+    /// Returns the samples, and adapts the sampling interval to the recent message rate.
     pub(crate) fn collect(&self, handled: u64, failed: u64) -> Measurement {
         let mut samples = self.samples.lock();
         if samples.spaced_at.is_none_or(|(time, _)| time.elapsed() >= SAMPLING_INTERVAL) {

@@ -1,4 +1,6 @@
 //! Shares a worker's settlement machine with its handlers, the pool and the shutdown task.
+//!
+//! The `settlement` module defines the terms *window*, *run*, *output*, *earlier*, *current* and *alone*.
 
 use std::fmt;
 use std::mem::take;
@@ -95,7 +97,7 @@ pub(crate) struct CallNotes {
     pub(crate) first: Handling,
     /// One entry for each message of a batch. Empty if all equal `first`, to avoid an allocation.
     pub(crate) each: Box<[Handling]>,
-    /// The number of the attempt, if a participant counts the attempts instead of the broker.
+    /// The number of this attempt according to a participant, such as a saga. `None` if the broker counts the attempts.
     pub(crate) attempt: Option<u32>,
     pub(crate) is_dead_letter: bool,
 }
@@ -111,7 +113,7 @@ pub(crate) enum Handling {
     Lost,
 }
 
-/// A reply whose span ends with the outcome of its input.
+/// A reply that has been sent. Its span stays open until the incoming message has an outcome.
 pub(crate) struct SentReply {
     pub(crate) observation: SendObservation,
     pub(crate) id: MessageId,
@@ -140,7 +142,7 @@ pub(crate) struct Window {
     /// Notified when a step has ended.
     changed: Notify,
     cancelled: Notify,
-    // Copies of the machine's answers, which `publish` updates once the outcomes have been reported.
+    // Copies of the machine's state, which can be read without the lock. `publish` updates them once the outcomes have been reported.
     has_current: AtomicBool,
     has_earlier: AtomicBool,
     is_broken: AtomicBool,
@@ -207,7 +209,7 @@ impl Window {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether the worker is running a handler, or waiting for the settlement of a message that is alone.
+    /// Returns whether the worker is running a handler, or waiting for a message to be settled before it may receive again (the message is *alone*).
     #[inline]
     pub(crate) fn has_current(&self) -> bool {
         self.has_current.load(Ordering::Acquire)
@@ -322,12 +324,12 @@ impl Window {
             .max(self.blocked_time.present_wait())
     }
 
-    /// Returns whether the provider reports that messages which wait for a retry have filled its window.
+    /// Returns whether the provider has stopped taking messages from the broker, because too many messages are waiting for a retry.
     pub(crate) fn is_full_of_retries(&self) -> bool {
         self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_full_of_retries())
     }
 
-    /// Returns whether the provider holds messages back, so that a crash suspect can run alone.
+    /// Returns whether the provider holds messages back, so that a message that is suspected of crashing a process can run by itself.
     pub(crate) fn is_isolating(&self) -> bool {
         self.machine.try_lock_for(STATUS_TIMEOUT).is_some_and(|_machine| self.session.is_isolating())
     }
@@ -335,7 +337,7 @@ impl Window {
     /// Returns what the provider reports about the health of the worker's consumer.
     pub(crate) fn problem(&self) -> Option<ConsumerProblem> {
         let mut machine = self.machine.try_lock_for(STATUS_TIMEOUT)?;
-        // A worker that waits for something else, such as the commit of an inbox, has not yet noticed a lost connection.
+        // Check the connection directly. The worker does not notice a lost connection while it waits for something else, such as the commit of an inbox.
         let watch = machine.newest().map(|job| LossWatch::new(&job.delivery, job.last_delivery()));
         if watch.is_some_and(|watch| watch.is_disconnected()) {
             return Some(ConsumerProblem::Down("the connection to the broker was lost".into()));
@@ -458,7 +460,7 @@ impl fmt::Debug for Window {
     }
 }
 
-/// An operation that waits for its turn until this value is dropped.
+/// A guard that marks an operation as waiting for its turn to use the session.
 struct Waiter<'a>(&'a Window);
 
 impl<'a> Waiter<'a> {

@@ -49,7 +49,7 @@ impl Workers {
         _ = self.summary.subscribe().wait_for(condition).await;
     }
 
-    /// Waits until a worker is idle or held, or another one could be started. Cancel safe.
+    /// Waits until a worker is idle or held, or another worker could be started. Cancel safe.
     pub(crate) async fn wait_for_spare_capacity(&self) {
         _ = self.spare_capacity.subscribe().wait_for(|has_spare| *has_spare).await;
     }

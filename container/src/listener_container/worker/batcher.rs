@@ -10,8 +10,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::config::ListenerOptions;
 
-/// How long a batch with a redelivered message waits for each further message, unless retries are expected. A provider may hold
-/// back all other messages until the redelivered one is settled, for example because it suspects that message of a crash.
+/// The maximum wait for each further message once a batch contains a redelivered message.
+///
+/// A longer wait could be futile, because a provider may hold back all other messages until the redelivered message is settled. For example, the provider may suspect that message of causing a crash. This limit does not apply while `Batcher::expects_retries` is set.
 const REDELIVERY_LINGER: Duration = Duration::from_millis(50);
 
 /// Collects messages into batches for one worker.
@@ -28,8 +29,7 @@ pub(crate) struct Batcher {
     /// The maximum size of a batch that has a redelivered message. The limit starts at 1, and only the success of such a batch
     /// raises it.
     redelivery_limit: usize,
-    /// Whether messages have failed, so that their retries will come due one by one. The flag is cleared when a batch has
-    /// waited for further retries in vain.
+    /// Whether more retries are expected, because messages have failed and will come due one by one. The flag is cleared when a batch has waited for further retries and none has arrived.
     expects_retries: bool,
 }
 
@@ -64,14 +64,14 @@ impl Batcher {
                 wait = wait.min(REDELIVERY_LINGER);
             }
 
-            // The worker's next receive reports a closed or failed consumer.
+            // Just end the batch if the consumer has closed or failed. The worker's next receive reports the problem.
             let Ok(Some(delivery)) = timeout(wait, session.receive_if(consumer, &fits)).await else { return };
             has_redelivered |= delivery.delivery_count() > 1;
             batch.push(delivery.with_pipelined_ack());
         }
     }
 
-    /// Records that a call for `length` messages has ended without a failure that needs a retry.
+    /// Records that a handler call for `length` messages has ended, and that no retry is needed.
     pub(crate) fn on_success(&mut self, length: usize, has_redelivered: bool) {
         if has_redelivered {
             if length == 1 && self.limit.min(self.redelivery_limit) > 1 {

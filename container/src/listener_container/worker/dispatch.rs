@@ -111,7 +111,7 @@ pub(crate) async fn handle(
     let permit = admitted.permit.take();
     let session = &settler.window.session;
     let span = &admitted.span;
-    // This guard keeps the session open until the function returns, because a message that is alone is settled before then.
+    // This guard keeps the session open until the function returns. The session is still needed after the handler, because a message that is *alone* is settled within this function.
     let _running = session.enter_handler();
 
     let converter = Arc::clone(&shared.settings.converter);
@@ -182,7 +182,7 @@ pub(crate) async fn handle(
         Outcome::Failed(error) => finish(settler, invocation, has_participant, Err(error)),
     };
 
-    // A message that is alone, such as a failed message, must be settled before the worker moves on.
+    // Some messages, such as failed messages, must be settled before the worker moves on. The settlement machine calls them *alone*.
     if settler.window.has_current() {
         settler.window.wait_until(|machine| !machine.has_current()).await;
     }

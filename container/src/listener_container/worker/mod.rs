@@ -35,11 +35,11 @@ use crate::listener::AckMode;
 ///
 /// A shorter burst usually ends before another worker could help. The threshold has two more uses. A worker counts as idle after it has waited this long for a message. A worker may also return its prefetched messages after its handler has run this long.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
-/// How long a handler must run before its worker returns prefetched messages for the benefit of any free worker.
+/// The running time after which a handler counts as slow. Its worker then returns its prefetched messages if any other worker is free.
 ///
-/// Until then, a free worker must also be idle. That rule alone is not enough, because no worker becomes idle under steady traffic.
+/// Before this threshold, the messages are returned only for a worker that is idle, which means that it has waited `BACKLOG_THRESHOLD` for a message. That stricter rule is not enough by itself, because no worker becomes idle under steady traffic.
 const SLOW_HANDLER_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long a handler may keep its worker's prefetched messages from other processes, if returning them costs nothing.
+/// How long a handler may run before its worker returns its prefetched messages, so that other processes can handle them. This applies only if returning the messages has no side effects.
 const HANDOVER_THRESHOLD: Duration = Duration::from_secs(1);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
 /// adaptive prefetch, because they hold several unacknowledged messages at once.
@@ -174,7 +174,7 @@ impl Worker {
         !self.would_reorder(window) && !self.shared.workers.pool().has_local_delay(self.id)
     }
 
-    /// Returns whether closing the consumer could break a message order that the listener is guaranteed.
+    /// Returns whether closing the consumer could break the listener's ordering guarantee.
     fn would_reorder(&self, window: &Window) -> bool {
         if !report::redelivers_in_consumer(&self.shared, window.session.session()) {
             return false;
@@ -182,8 +182,9 @@ impl Worker {
         self.has_groups(window) || self.shared.settings.keeps_queue_order()
     }
 
-    /// Returns whether a paused worker keeps its prefetched messages. An operator's pause has no time limit, so only the order
-    /// of a group justifies withholding messages from other consumers.
+    /// Returns whether a paused worker keeps its prefetched messages.
+    ///
+    /// An operator's pause can last indefinitely, and other consumers cannot get those messages meanwhile. The worker therefore keeps them only if returning them could reorder a message group.
     fn keeps_groups_in_pause(&self, window: &Window) -> bool {
         self.would_reorder(window) && self.has_groups(window)
     }
@@ -341,8 +342,9 @@ impl Worker {
             && !destination.consumer_exclusive()
     }
 
-    /// Starts more workers if the pool needs them. Returns whether another worker could take the messages that wait behind a
-    /// handler that has been running for `elapsed`.
+    /// Starts more workers if the pool needs them. Returns whether another worker could take over this worker's prefetched messages.
+    ///
+    /// `elapsed` is how long this worker's handler has been running.
     fn find_or_start_worker(&self, elapsed: Duration) -> bool {
         if self.shared.grow() {
             return true;
@@ -373,7 +375,7 @@ impl Drop for SubscribedGuard {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.shared.workers.update(|pool| pool.remove(self.id));
-        // Forget the awaited retries that only this worker could have ended.
+        // Forget this worker's retries if they are running or have no known due time. No other worker would ever clear those records.
         self.shared
             .awaited_retries
             .forget(|retry| retry.worker == self.id && (retry.is_running || retry.due_at.is_none()));

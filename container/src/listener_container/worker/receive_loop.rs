@@ -237,7 +237,7 @@ impl<'a> ReceiveLoop<'a> {
             None if is_paused && !shared.settings.can_release_prefetch() => State::Subscribing,
             // The listener counts as ready only after it has opened a consumer, so a limit must not delay the first consumer.
             None if !self.is_container_paused && !shared.connector.is_established() => State::Subscribing,
-            // Under slow limits, wait for an admission first. Subscribing now would prefetch the oldest message, and so take it away from the worker that is admitted next.
+            // If the limits admit messages only slowly (see `slow_limits`), wait for an admission first. Subscribing now would prefetch the oldest message, and so take it away from the worker that is admitted next.
             None if !is_paused => self.slow_limits().map_or(State::Subscribing, State::AwaitingAdmission),
             // The consumer has prefetched too many messages. Reopening it returns them to the broker.
             Some(open)
@@ -414,7 +414,7 @@ impl<'a> ReceiveLoop<'a> {
         match received {
             Ok(Some(delivery)) => self.take(delivery),
             Ok(None) if has_pending_retry => State::Retrying,
-            // No message can be taken after all. It has expired or gone elsewhere, or it is a redelivery that must wait for the acks of earlier messages.
+            // No message can be taken after all. The available message may have expired or gone elsewhere. It may also be a redelivery, which must wait until the earlier messages are acknowledged.
             Ok(None) => {
                 self.window.flush().await;
                 self.give_admission_back(State::Deciding)
@@ -424,7 +424,7 @@ impl<'a> ReceiveLoop<'a> {
         }
     }
 
-    /// Closes the consumer if the wait for `limits` turns out to be long and closing costs nothing.
+    /// Closes the consumer if the wait for `limits` turns out to be long and closing has no side effects (see `can_close_freely`).
     ///
     /// Returns only if the connection is lost.
     async fn watch_consumer(&mut self, limits: &Controls) -> JmsError {
@@ -542,7 +542,7 @@ impl<'a> ReceiveLoop<'a> {
         let delivery = delivery.with_pipelined_ack();
         self.worker.shared.connector.on_received();
         if self.batcher.is_some() {
-            // A batch is always alone in the window.
+            // A batch never shares the window with other messages.
             return State::Gathering(delivery);
         }
         State::Handling(delivery, None)
@@ -569,7 +569,7 @@ impl<'a> ReceiveLoop<'a> {
 
     async fn handle(&mut self, delivery: Delivery, batch: Gathered) -> State<'a> {
         let shared = &self.worker.shared;
-        // The worker has not suspended since it received this message. No earlier message can therefore have returned to the broker without the window noticing that this message must follow.
+        // Add the message to the window before the worker first suspends. An earlier message can return to the broker only while the worker is suspended. The window must know this message by then, because this message may have to be returned too.
         let mut admitted = dispatch::admit(shared, self.window, &delivery, &batch, self.admission.take());
         self.next_source = Source::PendingRetry;
 
@@ -587,7 +587,7 @@ impl<'a> ReceiveLoop<'a> {
             shared.grow();
         }
 
-        // Keep the consumer open during a retry if the consumer implements the retry delays. Otherwise the message would get no delay if it failed again.
+        // Keep the consumer open during a retry if the consumer, rather than the broker, applies the retry delays. Otherwise the message would get no delay if it failed again.
         let keeps_consumer = admitted.is_redelivered && report::redelivers_in_consumer(shared, self.session);
         if admitted.is_grouped {
             shared.statistics.has_groups.store(true, Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! Lets a listener's workers handle dead letters between the messages of their consumers.
+//! Lets a listener's workers handle dead letters in between their ordinary messages.
 //!
 //! Resending a dead letter would deliver it to every subscriber of a topic, and to every consumer group on Kafka. The dead letter therefore goes straight to a worker, which opens a separate session for it on a [`Loopback`] connection. Like any other message, it then passes through the middleware, the handler and the settlement machine. The ack that would normally go to the broker becomes the result of the retry.
 //!
-//! Workers learn of a retry through the same signal as a pause, so this feature costs nothing while no retry is running.
+//! Workers learn of a retry through the signal that also announces a pause, so this feature costs nothing while no retry is running.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::listener_container::state::Shared;
 use crate::listener_container::state::chain::Chain;
 use crate::listener_container::{ContainerState, ListenerContainer};
 
-/// A running retry of one listener's dead letters. A listener must have at most one `Retry` at a time.
+/// An ongoing operation that retries one listener's dead letters. A listener must have at most one `Retry` at a time.
 #[derive(Debug)]
 pub(crate) struct Retry {
     shared: Arc<Shared>,
@@ -58,7 +58,7 @@ impl Retry {
         settled.await.ok()
     }
 
-    /// Makes idle workers look for attempts. Call this method regularly, because a waiting attempt can become ready to start at any time.
+    /// Makes idle workers look for dead letters to retry. Call this method regularly, because a waiting dead letter can become ready to start at any time.
     pub(crate) fn wake_workers(&self) {
         if self.shared.pending_retries.has_waiting() {
             self.shared.lifecycle.wake_workers();
@@ -66,7 +66,7 @@ impl Retry {
         }
     }
 
-    /// Ends the attempts that no worker has taken.
+    /// Cancels the attempts that are still waiting for a worker.
     pub(crate) fn withdraw(&self) {
         self.shared.pending_retries.withdraw();
     }
@@ -75,7 +75,7 @@ impl Retry {
         self.shared.lifecycle.state() == ContainerState::Running
     }
 
-    /// Returns the error that keeps the workers from taking attempts, or their handlers from sending.
+    /// Returns the connection error, if any, that prevents the workers from taking dead letters or prevents their handlers from sending.
     pub(crate) fn connection_error(&self) -> Option<String> {
         if !self.loopback.connection.is_open() {
             return Some("the connection to the broker was lost".to_owned());

@@ -42,7 +42,7 @@ const LISTENER_GAUGES: &[ListenerGauge] = &[
 pub(super) struct Sampler {
     /// The latest status of each listener, or `None` if the listener has been unregistered.
     listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
-    /// The reasons for which each listener has ever been held back. Their series stay, with the value 0.
+    /// Every reason for which each listener has been held back so far. When a hold ends, its series is kept with the value 0.
     holds: Mutex<HashSet<(&'static str, HoldReason)>>,
     /// The latest lag of each subscription, or `None` if it has no consumer any more.
     lags: Mutex<HashMap<LagSeries, Option<f64>>>,
@@ -86,7 +86,7 @@ impl Sampler {
             describe_gauge!(name, description);
             let labels =
                 [("destination", destination.to_string()), ("subscription", String::from(&**subscription))];
-            // A recorder cannot remove a series, and zero would claim that a stopped listener has caught up.
+            // Report NaN for a subscription without a consumer. A recorder cannot remove the series, and a lag of zero would suggest that a stopped listener has caught up.
             gauge!(name, &labels).set(lag.unwrap_or(f64::NAN));
         }
     }

@@ -22,10 +22,12 @@ use crate::internal::CauseGroupInternals;
 use crate::service::source::{ACTIVEMQ_BROWSE_LIMIT, MAX_PAGE_BYTES, select_by_ids, selector_literal};
 
 const MAX_COUNTED_LETTERS: u64 = 50_000;
-/// The number of letters that are counted even if the broker is slow, because the latest causes are at the end of the queue. A slow count can stop earlier if the letters add up to `MAX_PAGE_BYTES`.
+/// The number of dead letters that are counted even after the time limit has passed.
+///
+/// A minimum is needed because the most recent failures are at the end of the queue, which a slow broker might not reach in time. The minimum is also met once the letters add up to `MAX_PAGE_BYTES`.
 const MIN_COUNTED_LETTERS: u64 = 20_000;
 const MAX_COUNTING_TIME: Duration = Duration::from_millis(500);
-/// How long to wait for a browsed letter that the broker does not deliver.
+/// How long to wait for the broker to deliver a dead letter that was found by browsing.
 const DELIVERY_WAIT: Duration = Duration::from_secs(3);
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A page ends when its message ids reach this total length. The limit keeps the selector for the page short.
@@ -87,8 +89,7 @@ impl LetterSource for BrowsedLetters {
 
     async fn open(&self, filter: Filter, action: &str) -> Result<Box<dyn Reader>> {
         let mut factory = self.owner.factory.clone();
-        // PostgreSQL cannot deliver chosen messages, so they are removed by position. A client id serves as the lock, because
-        // only one connection at a time can have it.
+        // PostgreSQL cannot deliver specific messages on request, so the letters are removed by their position instead. A client id serves as a lock against other actions, because only one connection at a time can use that id.
         let is_by_position = self.connection.capabilities().has(Capability::RemoveBrowsed);
         if is_by_position {
             let name = format!("dead-letters {}", self.owner.key());
@@ -115,7 +116,7 @@ impl LetterSource for BrowsedLetters {
     }
 }
 
-/// Returns an id that tells apart two failures of one message.
+/// Returns an id for `letter`. If the same message is dead-lettered twice, the two letters get different ids.
 fn id_of(letter: &Message) -> String {
     let id = letter.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     format!("{id}@{}", dead_letter::failed_at(letter).unwrap_or_default().0)
@@ -133,7 +134,7 @@ fn is_selected(owner: &Owner, filter: &Filter, letter: &Message) -> bool {
 /// Reads a listener's dead-letter queues one after the other.
 struct Scan {
     session: Session,
-    /// The queues that are still to be read, last first.
+    /// The queues that are still to be read, in reverse order.
     queues: Vec<Destination>,
     /// The open browser, and the number of messages that it has returned.
     browser: Option<(QueueBrowser, u64)>,
@@ -141,7 +142,7 @@ struct Scan {
     position: u64,
     /// Whether the broker has let the user browse any of the queues.
     has_access: bool,
-    /// Whether the broker may have ended a browser early.
+    /// Whether the broker may have stopped listing a queue before its end.
     is_truncated: bool,
 }
 
@@ -181,7 +182,7 @@ impl Scan {
                     self.browser = Some((browser, 0));
                     self.has_access = true;
                 }
-                // The broker may use only some of the candidate queues, and the user needs no permission for an unused queue.
+                // Tolerate a permission error. The broker may use only some of the possible dead-letter queues, and the broker user needs no permission for the others.
                 Err(JmsError::Provider(ProviderError::Security { .. }))
                     if self.has_access || !self.queues.is_empty() => {}
                 Err(error) => return Err(error.into()),
@@ -198,7 +199,7 @@ struct BrowsedReader {
     is_by_position: bool,
     /// The consumer that holds the current page.
     consumer: Option<(Session, Consumer)>,
-    /// A selected letter that has been browsed, but is in another queue than the previous page.
+    /// A selected letter that is saved for the next page, because it comes from a different queue than the letters of the previous page.
     ahead: Option<Message>,
     /// Whether any letter has been taken since the current scan began.
     has_taken: bool,
@@ -218,7 +219,7 @@ impl Reader for BrowsedReader {
                 if !(self.scan.is_truncated && self.has_taken) {
                     return Ok(Vec::new());
                 }
-                // The broker has truncated the scan. Letters have been taken since, so a new scan can show further ones.
+                // The broker has shown only the beginning of the queue. Some of those letters have since been taken, so a new scan can reach the letters behind them.
                 let connection = self.scan.session.connection();
                 self.scan = Scan::begin(&connection, &self.owner).await?;
                 self.has_taken = false;

@@ -1,4 +1,6 @@
 //! Moves the dead letters of the application's listeners from the broker into the data source.
+//!
+//! A *pass* is one attempt to move the dead letters of one listener. A *round* goes through all listeners.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -25,10 +27,10 @@ const PAUSE_FACTOR: u32 = 10;
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// The first pause of a `FailureBackoff`. Each further pause is four times as long.
 const FIRST_FAILURE_PAUSE: Duration = Duration::from_secs(30);
-/// How often the table is checked for letters under a listener's former id, which an old instance may still be adding.
+/// How often the table is checked for letters that are stored under a renamed listener's former id. The check is repeated because an instance with the old release may still be adding such letters.
 const ADOPTION_INTERVAL: Duration = Duration::from_secs(60);
 const PAGE_LETTERS: usize = 250;
-/// How often an idle consumer group on Kafka is joined. Kafka forgets its position after a week without members.
+/// How often the collector rejoins an idle consumer group on Kafka. Kafka deletes a group's offsets after the group has had no members for a week.
 const REJOIN_INTERVAL: Duration = Duration::from_hours(12);
 
 /// Collects dead letters until the future is dropped.
@@ -108,8 +110,9 @@ struct Collector {
     counting_time: Duration,
 }
 
-/// The backoff after a failed pass that has given letters back to a queue with a delivery limit. Quick repetitions would use up
-/// that limit.
+/// The backoff after a failed pass, for a queue with a delivery limit.
+///
+/// The failed pass has returned its letters to the queue, and each return counts towards that limit. Repeating the pass quickly would use up the limit.
 struct FailureBackoff {
     problem: Problem,
     since: Instant,
@@ -135,7 +138,7 @@ impl Collector {
         let source = source.ok_or_else(|| Problem::Refused(NO_QUEUE.to_owned()))?;
         let started_at = Instant::now();
         let counts = in_time(source.count_letters()).await?;
-        // The first request for a count can have to connect.
+        // Time the count only if the source has full access. With other sources, the first count may include the time to connect.
         if source.access() == Access::Full {
             self.counting_time = started_at.elapsed();
         }
@@ -157,7 +160,7 @@ impl Collector {
             return Ok(());
         }
 
-        // This query checks the database, so that no letter is taken during an outage.
+        // Check that the database is available, so that no letter is taken from the broker during an outage.
         in_time(table.last_id(&owner.key())).await?;
         let mut reader = in_time(source.open(Filter::All, "")).await?;
         let moved = move_all(&mut *reader, table, owner).await;
@@ -244,10 +247,10 @@ async fn move_all(reader: &mut dyn Reader, table: &dyn LetterTable, owner: &Owne
             continue;
         }
 
-        // One letter that the database refuses, such as a large one, must not keep the others in the broker.
+        // Store the letters one by one. If the database refuses a letter, for example because it is too large, the other letters must still be moved.
         for held in &page {
             if let Err(problem) = move_page(std::slice::from_ref(held), table, &key).await {
-                // This query tells a refused letter from an outage of the database. An outage ends the pass.
+                // Run a simple query to find out whether the database is down or has only refused this letter. An outage ends the pass.
                 in_time(table.last_id(&key)).await?;
                 refusal = Some(problem);
             } else {

@@ -30,7 +30,7 @@ const PARTIAL: &str = "only the oldest letters have been counted; for all of the
 
 const MIN_CAUSES_AGE: Duration = Duration::from_secs(2);
 const MAX_CAUSES_AGE: Duration = Duration::from_secs(60);
-/// A count of the causes is cached for this many times as long as the count took. This bounds the load that polling creates.
+/// The causes are cached for the time that counting them took, multiplied by this factor. This limits the load that polling creates.
 const CAUSES_AGE_FACTOR: u32 = 100;
 
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Letters {
 
     /// Returns a source that lists the dead letters of `listener`.
     ///
-    /// If the broker can only consume the letters in order, the inner result is an error that says so.
+    /// If the broker cannot list the letters, but only deliver them in order, the inner result is an error that says so.
     pub(in crate::service) async fn listed(
         &self,
         listener: &str,

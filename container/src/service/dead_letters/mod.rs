@@ -1,4 +1,6 @@
-//! Counts, lists, retries and deletes the messages on which listeners have given up, on every broker.
+//! Counts, lists, retries and deletes dead letters on every broker.
+//!
+//! A *dead letter*, or *letter* for short, is a message that a listener has given up on.
 //!
 //! This folder may use the brokers' client API, the listeners' containers, `instances` and the catalogs of `messages`. It
 //! reaches a data source only through `LetterTable`.

@@ -94,7 +94,7 @@ pub(in crate::service) enum Filter {
 }
 
 impl Filter {
-    /// Returns the narrowest filter. With `ids`, the caller checks the cause itself.
+    /// Returns the most specific filter. If both `ids` and `cause` are given, the filter uses only `ids`, and the caller must check the cause.
     pub(in crate::service) fn new(ids: Option<HashSet<String>>, cause: Option<String>) -> Self {
         match (ids, cause) {
             (Some(ids), _) => Self::Ids(ids),
@@ -137,7 +137,7 @@ impl Edit {
     pub(super) fn apply(&self, letter: &mut Message) -> Result<()> {
         let invalid = |error: corriere_core::MessageError| Problem::Invalid(error.to_string());
         if amqp_sections(letter).is_some() && (self.body.is_some() || !self.properties.is_empty()) {
-            // The original AMQP encoding must go. Otherwise an AMQP consumer would get the message as it was before the edit.
+            // Remove the original AMQP encoding. Otherwise an AMQP consumer would get the message as it was before the edit.
             set_amqp_sections(letter, None);
         }
 
@@ -146,7 +146,7 @@ impl Edit {
         }
 
         for (name, value) in &self.properties {
-            // The `dlq` properties say whose letter this is, and the listener may trust the broker to have set `JMSXUserID`.
+            // These properties must not be edited. The `dlq` properties identify the listener that owns the letter. A listener may rely on `JMSXUserID` having been set by the broker.
             if name.starts_with("dlq") || name == "JMSXUserID" {
                 return Err(Problem::Invalid(format!("property `{}` cannot be edited", name.escape_debug())));
             }

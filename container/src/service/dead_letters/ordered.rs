@@ -1,4 +1,4 @@
-//! Dead letters in queues that can only be consumed: on Kafka, NATS and RabbitMQ.
+//! Dead letters in queues that can be consumed but not browsed. These are the queues of Kafka, NATS and RabbitMQ.
 //!
 //! Such a queue can also contain other listeners' letters. On Kafka, each listener reads the queue with a consumer group of its own, and skips the other listeners' letters. On NATS and RabbitMQ, a listener must keep those letters unacknowledged, and give them back when it is done.
 //!
@@ -42,8 +42,7 @@ pub(super) struct Ordered {
 }
 
 impl Ordered {
-    /// Returns the consumer group that reads the letters. Its name begins with the listener's own group, so a prefixed ACL
-    /// covers both.
+    /// Returns the consumer group that reads the letters. Its name begins with the name of the listener's own group, so one prefixed ACL can cover both groups.
     fn group(&self) -> Option<Arc<str>> {
         let group = self.owner.log_group.as_ref()?;
         Some(format!("{group}.dlq.{}", self.owner.id).into())
@@ -115,7 +114,7 @@ impl LetterSource for Ordered {
 
     async fn keep_position(&self) -> Result<()> {
         let mut reader = self.reader("")?;
-        // Without a group, every record counts. A missing topic must not be created, and has no position to keep.
+        // Join the group only if the topic has records. Counting without a group includes the records that were already consumed. If the topic does not exist, there is no offset to preserve, and subscribing must not create the topic.
         if self.count(&reader.queue, None).await? > 0 {
             let consumer = reader.subscribe().await?;
             // A receive waits until the consumer has joined its group.
@@ -135,10 +134,11 @@ struct OrderedReader {
     consumer: Option<Consumer>,
     /// The number of letters that were in the queue when the reader was opened, and have not been received yet.
     unread: u64,
-    /// The time at which the reader was opened, if the queue has partitions. The new letters of one partition can arrive before
-    /// the old letters of another.
+    /// The time at which the reader was opened, if the queue has partitions.
+    ///
+    /// This time is used to recognize letters that were added later. The order of arrival is not enough, because new letters from one partition can arrive before old letters from another.
     started_at: Option<Timestamp>,
-    /// The number of letters that are held back.
+    /// The number of letters that the reader has skipped and keeps unacknowledged.
     passed: usize,
     passed_bytes: usize,
     has_foreign: bool,
@@ -186,7 +186,7 @@ impl OrderedReader {
         if self.owner.claims_queues && !self.has_own_group() {
             return true;
         }
-        // A letter does not name its origin if it was too large to add the description, or if the broker has moved it itself.
+        // Some letters do not record their original destination: either the message was too large to add that information, or the broker dead-lettered the message itself. The name of the dead-letter queue then has to identify the owner.
         let is_from_own_queue = !self.has_own_group()
             && !self.owner.destination.is_topic()
             && letter.original_destination().is_none()

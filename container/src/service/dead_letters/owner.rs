@@ -25,13 +25,13 @@ pub(super) struct Owner {
     pub(super) queues: Vec<Destination>,
     /// Whether the listener has a `dead_letter_queue`, either because one was configured or because its destination is a wildcard.
     has_named_queue: bool,
-    /// Whether `queues` are taken to have only this listener's letters, because of their names or `owns_dead_letter_queue`.
+    /// Whether `queues` are assumed to contain only this listener's letters. `owns_dead_letter_queue` decides if it is set. Otherwise the answer is inferred from the queues' names.
     pub(super) owns_queues: bool,
     /// Whether the listener is configured with `owns_dead_letter_queue = true`.
     pub(super) claims_queues: bool,
     /// Whether the listener also owns the letters that name another listener id. A renamed listener needs this to find its earlier letters.
     ///
-    /// This is `true` if the listener is the application's only consumer of its queue or subscription, because it would now receive the original messages.
+    /// This is `true` if the listener is the application's only consumer of its queue or subscription, and has no selector. If the original messages were sent now, this listener would receive them.
     is_successor: bool,
     pub(super) policy: RedeliveryPolicy,
     pub(super) clock: Clock,
@@ -104,7 +104,7 @@ impl Owner {
         self.is_successor && key != own && key.ends_with(&own[self.id.len()..])
     }
 
-    /// Returns whether the listener takes letters from the broker that were written under its former ids.
+    /// Returns whether a renamed listener also takes the broker's letters that carry one of its former ids.
     ///
     /// This is `false` on Kafka. Kafka's log also keeps the letters that have already been processed, and only the former id's consumer group knows which letters those are.
     pub(super) fn takes_former_letters(&self) -> bool {
@@ -119,7 +119,7 @@ impl Owner {
         }
         match letter.properties().get(dead_letter::LISTENER).and_then(Value::as_str) {
             Some(listener) => listener == self.id || self.takes_former_letters(),
-            // No listener is named if the message has expired, or if the broker has dead-lettered it after counting crashes. The letter then belongs to the listener that would have received the message.
+            // A letter names no listener if its message expired, or if the broker dead-lettered the message after repeated crashes. The letter then belongs to the listener that would have received the message.
             None if origin.is_topic() => self.subscriber.has_subscription(),
             None => self.selector.as_ref().is_none_or(|selector| selector.matches(letter)),
         }

@@ -68,7 +68,7 @@ struct Answer {
     progress: Value,
 }
 
-/// Runs `action` in this process, unless it is a retry and only another instance runs the listener.
+/// Runs `action`, normally in this process. A retry is delegated to another instance if the listener runs there but not in this process.
 pub(in crate::service) async fn run_anywhere(
     letters: &Letters,
     action: LetterAction,

@@ -28,19 +28,19 @@ use crate::service::model::Progress;
 
 /// The maximum total time that one letter waits for its redeliveries. Without this bound, a policy with unlimited redeliveries would never let the retry end.
 const MAX_TOTAL_DELAY: Duration = Duration::from_secs(60);
-/// The minimum time that each redelivery counts towards `MAX_TOTAL_DELAY`, so that redeliveries without a delay also reach that limit.
+/// Each redelivery adds at least this much to a letter's total delay. Redeliveries without a delay would otherwise never reach `MAX_TOTAL_DELAY`.
 const MIN_COUNTED_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for another process's action. That process may have crashed, and its lease then ends within this time.
 const MAX_BUSY_WAIT: Duration = Duration::from_secs(20);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a `manual` listener may go without settling a letter. The listener may be waiting for more messages than a retry gives it.
+/// How long a `manual` listener may go without settling a letter. The limit is needed because the listener may be collecting messages before it acknowledges them, and the retry may never supply enough.
 const MAX_MANUAL_STALL: Duration = Duration::from_secs(300);
 const FIRST_PAGE_LETTERS: usize = 25;
 const MAX_PAGE_LETTERS: usize = 250;
 /// If a page takes longer than this, the next page is made smaller. Pages must be quick, because RabbitMQ takes back a delivery that stays unacknowledged for half an hour.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(90);
-/// How many letters, beyond one for each worker, may have been handled but not yet removed. A crash repeats those letters.
+/// Limits the letters that have been handled but not yet removed, because those letters are handled again after a crash. The limit is this number plus one letter for each worker.
 const MAX_UNREMOVED_LETTERS: usize = 16;
 
 pub(in crate::service) type Report = Box<dyn Fn(Progress) + Send + Sync>;
@@ -171,7 +171,7 @@ impl Drop for BusyGuard<'_> {
 }
 
 struct RunningLetterAction<'a> {
-    /// The action's id, which marks the letters that fail again, so that this action does not take them a second time.
+    /// The action's id. A letter that fails again is marked with this id, so that the same action does not take the letter a second time.
     id: String,
     owner: &'a Owner,
     action: &'a LetterAction,
@@ -321,7 +321,7 @@ impl RunningLetterAction<'_> {
         Ok(())
     }
 
-    /// Gives `message` to the listener as often as its redelivery policy says.
+    /// Delivers `message` to the listener, and retries it according to the listener's redelivery policy.
     async fn deliver(&self, retry: &Retry, message: &Arc<Message>) -> RetryOutcome<'_> {
         let policy = &self.owner.policy;
         let mut attempts = Attempts::new(0);
@@ -348,7 +348,7 @@ impl RunningLetterAction<'_> {
             };
             drop(permit);
 
-            // A shutdown that has interrupted the handler must not replace the letter's cause.
+            // If a shutdown has interrupted the handler, the letter must keep its original failure cause.
             self.supervise();
             if self.stop.is_cancelled() {
                 return RetryOutcome::Stopped;

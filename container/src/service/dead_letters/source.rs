@@ -54,13 +54,13 @@ pub(super) trait Reader: Send {
 /// What a [`Reader`] could not take.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReadOutcome {
-    /// The number of selected letters that another consumer had.
+    /// The number of selected letters that were skipped because another consumer had received them.
     pub(super) skipped: u64,
     /// Whether there can be selected letters that the reader has not seen.
     pub(super) has_unseen: bool,
     /// Whether the reader had to receive and return the letters of other listeners.
     pub(super) has_returned_foreign: bool,
-    /// Whether the reader has given up, because it had to hold back too many letters in order to reach the selected ones.
+    /// Whether the reader has given up, because it had to keep too many other letters unacknowledged in order to reach the selected letters.
     pub(super) is_obstructed: bool,
 }
 

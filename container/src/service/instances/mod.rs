@@ -53,7 +53,7 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 const SUMMARY_LIFETIME: Duration = Duration::from_secs(15);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a summary waits for a connection to count its retries. A connection that is subscribing does not answer.
+/// How long a summary waits for a connection to count its retries. The wait needs a limit, because a connection does not answer while it is subscribing.
 const RETRY_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Retries dead letters for another instance. Only the implementation knows the format of the request, the progress and the
@@ -69,7 +69,7 @@ pub(super) trait RetryExecutor: Debug + Send + Sync {
     ) -> Value;
 }
 
-/// The content of a [`EntryKind::Pause`].
+/// The content of an [`EntryKind::Pause`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct StoredPause {
     pub(super) key: String,
@@ -81,7 +81,7 @@ pub(super) struct StoredPause {
     #[serde(default)]
     pub(super) since: Timestamp,
     /// The destination and the subscription, if the pause stops all work on a queue in PostgreSQL. The function
-    /// `queue_demand` reads it.
+    /// `queue_demand` reads this field.
     #[serde(default)]
     pub(super) database_queue: Option<Value>,
 }
@@ -111,7 +111,7 @@ pub(super) struct Member {
     summarizer: Mutex<Summarizer>,
     /// Notified to publish this instance's summary at once.
     pub(super) state_changed: Notify,
-    /// The orders of other instances that this one has not answered yet.
+    /// The orders (requests from other instances) that this instance has not answered yet.
     pub(super) open_orders: TaskTracker,
 }
 
@@ -217,7 +217,7 @@ impl Member {
         Ok(instances)
     }
 
-    /// Finds another instance whose counterpart of `listener` satisfies `matches`.
+    /// Finds another instance that has the same `listener`, possibly under another id, and in which that listener satisfies `matches`.
     pub(super) async fn find_other(
         &self,
         listener: &str,
@@ -323,7 +323,7 @@ impl Member {
     async fn follow(self: &Arc<Self>, store: &Arc<dyn ServiceStore>) {
         let mut taken = HashMap::<String, DropGuard>::new();
         let mut tasks = JoinSet::new();
-        // The first poll is due at once, because a pause during startup could not wait for this instance.
+        // Poll immediately the first time. Someone may have paused a listener while this instance was starting, and could not wait for a confirmation from an instance that was not listed yet.
         let mut polls = interval(POLL_INTERVAL);
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

@@ -17,7 +17,7 @@ use crate::observability::{ComponentHealth, HealthIndicator, HealthProbe, Health
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The content of a [`EntryKind::RetryOwner`].
+/// The content of an [`EntryKind::RetryOwner`].
 #[derive(Serialize, Deserialize)]
 struct Ownership {
     owner: String,
@@ -38,7 +38,7 @@ impl StrandedRetries {
         }
 
         loop {
-            // The first check waits too, because the other instances may be starting with this one.
+            // Wait before the first check too, because the other instances may still be starting.
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Ok(owners) = owners_without_listener(listeners, store).await else { continue };
             let problem = owners.first().map(|owner| {
@@ -94,7 +94,7 @@ async fn owners_without_listener(
         return Ok(Vec::new());
     }
 
-    // The rows can belong to another release or role of this service, or to another service.
+    // Rows without a listener in this process may still have an owner: another release of this service, another program of this service, or a different service.
     for (_, content) in store.list(&[EntryKind::Instance, EntryKind::RetryOwner]).await? {
         if let Ok(Ownership { owner, service }) = serde_json::from_str(&content)
             && !services.contains(&service.as_str())

@@ -43,10 +43,9 @@ pub struct ListenerSummary {
     pub id: String,
     /// The listener's destination, such as `queue://orders`.
     pub destination: String,
-    /// The name under which the listener's pause and shared limits are stored. Listeners with the same key are counterparts,
-    /// whatever their ids.
+    /// The name under which the listener's pause and shared limits are stored. Listeners with the same key count as the same listener across instances, even if their ids differ.
     key: String,
-    /// The name of the listener's rows in the table of retries.
+    /// The owner name under which the listener's retries are stored in the data source.
     pub(super) retry_owner: Option<String>,
     /// The listener's state in this instance.
     pub state: ContainerState,

@@ -14,8 +14,7 @@ use crate::service::model::{Operation, State};
 use crate::service::source::Query;
 
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The age up to which the queues' counts are reused. The check needs only the sources of the queues, so any earlier count will
-/// do.
+/// The maximum age of the cached message counts. The check reads the queue summaries only to find where the messages are stored, so stale counts do no harm.
 const MAX_COUNT_AGE: Duration = Duration::from_hours(24);
 
 pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
@@ -39,8 +38,7 @@ pub(in crate::service) async fn forget_deleted(queues: Arc<QueueFinder>) {
     }
 }
 
-/// Returns whether the listener's queue has no waiting, retrying or running message. It lists the messages, because the counts
-/// can be older than the retry.
+/// Returns whether the listener's queue has no waiting, retrying or running message. This function lists the messages, because the cached counts may date from before the retry.
 async fn has_empty_queue(queues: &Arc<QueueFinder>, listener: &'static str) -> Result<bool> {
     let all = queues.all(MAX_COUNT_AGE).await?;
     let Some(queue) = all.iter().find(|queue| queue.listeners.contains(&listener)) else {

@@ -31,14 +31,14 @@ const MAX_SCHEDULED_MESSAGES: u64 = 100_000;
 const STEP_MESSAGES: usize = 200;
 /// The prefix that a listing adds to the id of a retry or of a message that was sent with a delay.
 ///
-/// An id without this prefix stops selecting its message once the message has failed.
+/// If a message is listed without this prefix and later fails, the listed id no longer selects the message.
 const DELAYED_PREFIX: &str = "delayed:";
 
 #[derive(Debug)]
 pub(super) struct Browsed {
     pub(super) factory: ConnectionFactory,
     pub(super) queue: Destination,
-    /// The listener's selector. The other messages belong to somebody else.
+    /// The listener's selector. Messages that do not match it are meant for other consumers.
     pub(super) selector: Option<Selector>,
 }
 
@@ -169,7 +169,7 @@ impl Source for Browsed {
 pub(super) struct Scheduled {
     pub(super) factory: ConnectionFactory,
     pub(super) destination: Destination,
-    /// The listener's selector. The other messages belong to somebody else.
+    /// The listener's selector. Messages that do not match it are meant for other consumers.
     pub(super) selector: Option<Selector>,
 }
 
@@ -180,7 +180,7 @@ impl Source for Scheduled {
     }
 
     fn operations(&self) -> &'static [Operation] {
-        // A topic's message is copied only when it is due, so deleting it would take it from the other subscribers.
+        // Scheduled messages of a topic cannot be deleted here. Such a message is copied to the subscriptions only when it is due, so deleting it earlier would delete it for every subscriber.
         if self.destination.is_topic() { &[Operation::List] } else { &[Operation::List, Operation::Delete] }
     }
 

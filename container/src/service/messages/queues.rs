@@ -45,7 +45,7 @@ impl QueueFinder {
         factories: &[(String, ConnectionFactory)],
     ) -> Self {
         let queues = Self { member, locks, catalogs: Mutex::default() };
-        // Only an application without listeners shows the queues of all its factories. If an application has listeners, a factory that only sends leads to the queues of another service.
+        // Only an application without listeners shows the queues of all its factories. In an application with listeners, a factory that is used only for sending is assumed to point to another service's queues.
         if queues.member.listeners.all().is_empty() {
             for (_, factory) in factories {
                 queues.add_catalog(factory);
@@ -95,7 +95,7 @@ impl QueueFinder {
         }
 
         queues.extend(stored::without_listener(&containers).await?);
-        // Two brokers can have the same name, and two listeners can select from one queue.
+        // Make the names unique. The same name can occur on two brokers, and two listeners with selectors can read the same queue.
         let mut names = HashSet::new();
         for queue in &mut queues {
             while !names.insert(queue.name.clone()) {

@@ -16,7 +16,7 @@ use crate::service::source::{Backend, Listing, ListingBuilder, MAX_PAGE_BYTES, Q
 use crate::stored_retries::{RetryState, RetryStore, StoredRetry};
 
 const BATCH_MESSAGES: usize = 500;
-/// How long a retry must be overdue to show that no other application runs it either.
+/// If a stored retry is overdue by this long, it is assumed that no application is running it.
 const UNCONSUMED_AFTER: Duration = Duration::from_secs(300);
 const NO_LISTENER: &str = "no listener of this application runs these retries; if its destination, subscription, group or \
     selector has changed, update their `source` in `corriere_retries`";

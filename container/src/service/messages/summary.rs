@@ -1,4 +1,4 @@
-//! A queue with its counts and its sources, and the brokers that can list their queues.
+//! Defines the summary of a queue, and the `Catalog` trait for brokers that can list their queues.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -21,20 +21,20 @@ pub struct QueueSummary {
     pub name: String,
     /// The queue or the topic.
     ///
-    /// This is `None` if the summary describes the scheduled messages of all topics, or retries that are stored in a data source and have no listener.
+    /// This is `None` in two kinds of summary: the summary of the scheduled messages of all topics, and a summary of stored retries that have no listener.
     pub destination: Option<Destination>,
     /// The name of the subscription.
     pub subscription: Option<String>,
     /// The ids of this application's listeners that consume the queue, even if they are paused or stopped.
     pub listeners: Vec<&'static str>,
-    /// Whether the queue has no listener in this application and no other consumer, and is not a dead-letter queue.
+    /// Whether nothing consumes the queue: neither a listener of this application nor any other consumer. Always `false` for a dead-letter queue.
     pub is_unconsumed: bool,
     /// Whether the queue is a dead-letter queue.
     pub is_dead_letter_queue: bool,
-    /// An explanation of what the broker cannot show of this queue.
+    /// An explanation of which information about this queue the broker cannot provide.
     pub advice: Option<String>,
     counts: [Option<Count>; State::ALL.len()],
-    /// The sources of each state, by a key that a cursor can name.
+    /// The sources of the messages in each state. Each source has a key, by which a page cursor refers to it.
     sources: [BTreeMap<String, Arc<dyn Source>>; State::ALL.len()],
 }
 
