@@ -34,7 +34,7 @@ pub(crate) fn service_of(listener: &ListenerDef) -> &'static str {
     listener.module.split_once("::").map_or(listener.module, |(name, _)| name)
 }
 
-/// The pause and the limits that apply to one listener in all instances of the service.
+/// The limits that apply to one listener across all instances of the service, and the key under which its limits and its pause are stored.
 #[derive(Debug)]
 pub struct Controls {
     /// The name of the listener's entries in the store. The name is derived from what the listener consumes.

@@ -49,7 +49,7 @@ impl Chain {
 
         let rate_limited = Arc::new(RateLimited::new(clock.clone()));
         if is_batch || options.rate_limit.is_some() {
-            // Check for a `rate_limited` hold again just before the handler runs. A batch listener or a listener with a rate limit can keep a message waiting for a long time after taking it, and a hold may begin meanwhile.
+            // Check for a `rate_limited` hold again before the application's middleware and the handler run. A batch listener or a listener with a rate limit can keep a message waiting for a long time after taking it, and a hold may begin meanwhile.
             layers.push(Arc::clone(&rate_limited) as _);
         }
 

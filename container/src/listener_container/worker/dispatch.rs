@@ -111,7 +111,7 @@ pub(crate) async fn handle(
     let permit = admitted.permit.take();
     let session = &settler.window.session;
     let span = &admitted.span;
-    // This guard keeps the session open until the function returns. The session is still needed after the handler, because a message that is *alone* is settled within this function.
+    // This guard keeps the session open even if the handler calls `close`. The guard must outlive the handler, because a message that is *alone* is settled within this function.
     let _running = session.enter_handler();
 
     let converter = Arc::clone(&shared.settings.converter);
