@@ -38,7 +38,7 @@ pub(super) struct Refusal {
 
 /// Turns a handler's error into a `Failure`, after consulting the error handler and the participants.
 ///
-/// The error handler sees the error first, and can change its disposition. The failed message is then offered to the participants, such as a saga.
+/// The error handler sees the error first, and can change its disposition (whether to retry the message, for example). Each `Participant` is then asked whether it wants to take over the failed message. A participant, such as a saga, has its own work to commit for the message.
 ///
 /// Both steps are skipped for a batch. They are also skipped if the handler has stopped early for a shutdown, because such a handler has not failed.
 pub(super) async fn resolve(
@@ -50,7 +50,7 @@ pub(super) async fn resolve(
     invocation.roll_back_participants();
     let is_interrupted = invocation.is_interrupted_by(&error);
     if is_batch && error.is_duplicate() {
-        // Redeliver the batch, because only smaller batches can isolate the duplicate.
+        // The error does not say which message is the duplicate. To find that message, redeliver the messages so that they are retried in smaller batches.
         error = error.with_disposition(Disposition::Redeliver { delay: None });
     }
 
@@ -136,7 +136,7 @@ impl Refusal {
         reply.headers_mut().correlation_id =
             headers.correlation_id.clone().or_else(|| headers.jms_message_id().map(Into::into));
 
-        // The sender chooses the reply address, and could abuse that to make any listener write to a destination that the sender has no permission for. A listener that never replies therefore reports failures only to temporary destinations.
+        // The sender chooses the reply address. A malicious sender could name a destination that it may not write to, and have any listener write to that destination instead. A listener that never replies therefore reports failures only to temporary destinations.
         if !listener.replies && !destination.is_temporary() {
             return;
         }

@@ -46,7 +46,9 @@ pub struct Health {
     is_scraped: Arc<std::sync::atomic::AtomicBool>,
 }
 
-/// The health and the sampled metrics of an extension. `is_running` is `false` during startup and shutdown.
+/// Reports an extension's health, and samples its metrics.
+///
+/// The methods' `is_running` argument is `false` while the application is starting or shutting down.
 pub trait HealthIndicator: Debug + Send + Sync {
     /// Returns the components that `probe` covers, by name. Does no I/O.
     fn check(&self, probe: HealthProbe<'_>, is_running: bool) -> Vec<(String, ComponentHealth)>;
@@ -304,7 +306,7 @@ fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> Compon
     match (status.condition(), &status.hold) {
         (Condition::Failed(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Condition::Disconnected(error), _) => ComponentHealth::new(unavailable, error),
-        // Report the hold instead of the problem, because only the hold's text says when the problem ends.
+        // The hold (the reason why the listener starts no handlers) describes the same problem. Use the hold's text, which adds the end time if it is known.
         (Condition::Degraded(problem), Some(hold)) if hold.description == problem => {
             ComponentHealth::new(HealthStatus::Degraded, hold.to_string())
         }

@@ -141,7 +141,7 @@ impl Wake for Wakeup {
         if Handle::try_current().is_ok() {
             *self.cause.lock() = Some(StepKind::Await);
         } else {
-            // Do not overwrite `Await`. That kind of suspension occurs in every run, so it must be counted even if another thread wakes the handler afterwards.
+            // This wakeup comes from a thread outside the runtime. If the runtime has already woken the handler, keep `Await` as the cause, so that every run counts the same `Await` steps.
             self.cause.lock().get_or_insert(StepKind::ThreadAwait);
         }
         let task = self.task.lock().clone();

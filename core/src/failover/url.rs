@@ -196,8 +196,9 @@ impl FailoverUrl {
         Ok((url, others.join("&")))
     }
 
-    /// Replaces the learned brokers with those in `list`, which the broker `sender` has sent to a connection with
-    /// `options`.
+    /// Replaces the learned brokers with the brokers in `list`.
+    ///
+    /// `sender` is the URL of the broker that sent the list. `options` belongs to the connection that received the list.
     pub(super) fn learn(&self, sender: &str, list: &str, options: &ConnectOptions) {
         // ActiveMQ sends an empty list unless `updateClusterClients` is set.
         if self.accepts_updates == Some(false) || list.is_empty() {

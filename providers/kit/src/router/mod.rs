@@ -73,7 +73,7 @@ impl<L: Link> Router<L> {
     pub(crate) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request<L::Record>>) {
         loop {
             let request = tokio::select! {
-                // A command must see the removals that completed before the command was submitted.
+                // Apply the sources' reports first, so that a command never sees a consumer or source that had finished before the command was submitted.
                 biased;
                 () = self.subscriptions.apply_next_report() => continue,
                 request = requests.recv() => request,
@@ -223,8 +223,8 @@ impl<L: Link> Router<L> {
     /// Publishes the transaction's messages, waits for their confirms and only then sends its acks.
     ///
     /// A failure between these steps can duplicate messages, but cannot lose them. If the link has
-    /// atomic commits, the published batch already includes the acks. Submitting the acks
-    /// afterwards then only updates the windows.
+    /// atomic commits, the published batch already includes the acks. The acks are still submitted
+    /// afterwards, but only to update each source's `Window`, which tracks the unsettled messages.
     fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
         let Transaction { sends, timeout, acks } = self.transactions.remove(&id).unwrap_or_default();
 
