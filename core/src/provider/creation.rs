@@ -9,7 +9,7 @@ use crate::destination::Destination;
 
 /// The maximum number of destinations that a factory remembers.
 ///
-/// Once the limit is reached, no further destinations are added. The first destinations include the destinations of its listeners.
+/// Once the limit is reached, no further destinations are added. The listeners' destinations are among the first that the factory sees, so they are remembered.
 const MAX_REMEMBERED: usize = 10_000;
 
 /// The setting `create_destinations`, and the destinations that are known to have existed.

@@ -25,7 +25,7 @@ pub struct Cursor {
     pub group: Option<Arc<str>>,
     /// Where the group starts if the broker has no stored position (offset) for it. By default, the setting of the connection URL applies.
     pub start: Option<StartPosition>,
-    /// Whether the group's position must be kept even if the group has no consumers for a long time.
+    /// Whether the group's position must be kept, no matter how long the group has no consumers.
     ///
     /// Counting the group's messages restores the position.
     #[doc(hidden)]

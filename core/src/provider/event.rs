@@ -26,7 +26,7 @@ pub struct Dispatch {
     ///
     /// If an application may already have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
     pub delivery_count: u32,
-    /// Whether the message has no redeliveries left, so that it will be dead-lettered after one more counted failure.
+    /// Whether the message has no redeliveries left, so that it will be dead-lettered or discarded after one more counted failure.
     ///
     /// This cannot be derived from the delivery count. The count may include an attempt that did not count towards the limit, and the limit may be known only to the broker.
     pub is_last_attempt: bool,

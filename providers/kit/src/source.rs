@@ -598,7 +598,7 @@ impl<L: Link> Task<L> {
         // A message of a private subscription, such as a late reply, would have been deleted with
         // the subscription anyway.
         let is_private = subscription.is_private() && cause.dead_letter_queue.is_none();
-        // A non-persistent message is discarded only if it has expired, and not if it has failed. Many of the broker's own clients never set the delivery mode, so it does not show that a message is unimportant.
+        // Being non-persistent is a reason to discard an expired message, but not a failed message. Many of the broker's own clients never set the delivery mode, so it does not show that a message is unimportant.
         let is_obsolete = is_expired && (is_private || !message.headers().is_persistent());
         if subscription.destination.is_temporary() || is_obsolete {
             if is_expired {

@@ -61,7 +61,7 @@ impl Failure {
         }
     }
 
-    /// Returns whether the database has confirmed that this client's lease has ended. The client then no longer owns the messages that it had claimed.
+    /// Returns whether the database has confirmed that this client's lease has ended, or that the schema, a table or a function has been dropped. The client then no longer owns the messages that it had claimed.
     pub(crate) fn ends_lease(&self) -> bool {
         // The other codes mean that the schema, a table or a function has been dropped.
         self.has_code(&[LEASE_ENDED, "3F", "42P01", "42883"])
